@@ -14,6 +14,7 @@ from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.damage import MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.types.gc import ForgetPins
@@ -80,6 +81,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Publish: publishing.publish,
     c.Pack: publishing.pack,
     Repack: repacking.repack,
+    MarkDamaged: sessions_maintenance.mark_damaged,
     MoveInline: repacking.move_inline,
     c.PublishPacked: publishing.publish_packed,
     c.ClearRange: publishing.clear_range,

@@ -22,6 +22,7 @@ from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import GetDelegation
 from nokv.types.diffs import Diff, DiffReply, DiffRow, History, HistoryReply
 from nokv.types.limits import (
@@ -128,6 +129,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return write_back.get_write_back(state, caller, read)
         case k.WaitLocks():
             return locking.wait_locks(state, read)
+        case ListDamaged():
+            return DamagedReply(state.damaged)
         case ListSources():
             return SourcesReply(tuple(one for _, one in sorted(state.sources.items())))
         case FindForeign():

@@ -576,7 +576,10 @@ class ObjectCorrupt(ObjectStoreError):
     """An object does not match its checksum; none of its data was returned."""
 
     code = 82
-    default_hint = "restore the object from a copy of the bucket"
+    default_hint = (
+        "restore the object from a copy of the bucket, or write the file again: nokv put, or"
+        " nokv publish --replace --no-reuse"
+    )
 
 
 class ObjectStoreUnavailable(ObjectStoreError):

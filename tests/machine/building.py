@@ -30,7 +30,9 @@ from tests.machine.drawing import (
 from nokv.types import commands as c
 from nokv.types.commands import PublishMode, RenameFlag, StageMode
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.damage import DAMAGED_MAX, MarkDamaged
 from nokv.types.encryption import SetKmsKey
+from nokv.types.formats import DAMAGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.shards import (
@@ -358,6 +360,9 @@ def import_files(d: Drawing, s: int) -> c.InnerOp:
 def change_sources(d: Drawing, s: int) -> c.Op:
     if not d.imports:
         return mkdir(d, s)
+    if d._model.state.format >= DAMAGE_FORMAT and d.chance(4):
+        lists = ((), (2, 1, 2), (-1,), (*range(DAMAGED_MAX),), (*range(DAMAGED_MAX + 1),))
+        return MarkDamaged(d.one(lists), d.one(lists))
     if d.encrypts and d.chance(4):
         return SetKmsKey(d.one(("", "a", "arn:b/c", "a b", "k" * 2049)), d.chance(2))
     if d.chance(3):

@@ -10,7 +10,8 @@ from xxhash import xxh3_128_digest
 
 from nokv.state.context import load_inode
 from nokv.state.store.pinned import PinnedSource
-from nokv.types.formats import FOREIGN_FORMAT
+from nokv.types.damage import ListDamaged
+from nokv.types.formats import DAMAGE_FORMAT, FOREIGN_FORMAT
 from nokv.types.reads import BodyMap, GetVolume, Lookup
 from nokv.types.sources import (
     FindForeign,
@@ -58,6 +59,8 @@ def compare(world: World) -> None:
     if state.format < FOREIGN_FORMAT:
         return
     world.read(ROOT, ListSources())
+    if world.model.state.format >= DAMAGE_FORMAT:
+        world.read(ROOT, ListDamaged())
     world.read(ROOT, GetVolume())
     listed = {ROOT_VIEW, *(row.view for row in world.ask(ListViews(0, 1_000)).rows)}
     having = {view for view, _ in state.forest.inodes}

@@ -37,6 +37,7 @@ from nokv.types import (
 )
 from nokv.types import reads as r
 from nokv.types import views as v
+from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.inline import ListInline, MoveInline
@@ -608,6 +609,7 @@ ALLOWED: dict[type, Builder] = {
     v.GetSnapshot: lambda d: v.GetSnapshot(d.snapshot()[0]),
     v.ListSnapshots: lambda d: v.ListSnapshots(limit=d.one((1, 256))),
     v.Compare: _compare,
+    ListDamaged: lambda _: ListDamaged(),
     v.ListViews: lambda _: v.ListViews(),
     copies.GetQuota: lambda d: copies.GetQuota(d.address(is_directory)),
     schedules.ListSchedules: lambda _: schedules.ListSchedules(),
@@ -695,6 +697,7 @@ REFUSED: dict[type, Builder] = {
     space.ListHolds: lambda _: space.ListHolds(),
     space.ListPins: lambda _: space.ListPins(),
     space.Repack: lambda d: space.Repack((d.some_session(), 1), ((0, 4),), 1, bytes(8), ()),
+    MarkDamaged: lambda _: MarkDamaged((1,)),
     ListInline: lambda _: ListInline(0, 2**62),
     MoveInline: lambda _: MoveInline(1, (((0, 2, 1, 0), 0, 4),), 1, bytes(8)),
     gc.GetWaiting: lambda _: gc.GetWaiting(),

@@ -272,6 +272,7 @@ class State:
     """The version at which a view first had an inode with this number."""
 
     kms_key: str | None = None
+    damaged: tuple[int, ...] = ()
     sources: dict[int, Source] = field(default_factory=dict)
     tokens: dict[int, Token] = field(default_factory=dict)
     heirs: dict[int, tuple[int, ...]] = field(default_factory=dict)

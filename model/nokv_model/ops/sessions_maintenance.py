@@ -14,6 +14,7 @@ from nokv.errors import (
     TooLarge,
 )
 from nokv.types import commands as c
+from nokv.types.damage import DAMAGED_MAX, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.events import EventKind
 from nokv.types.gc import ForgetPins
@@ -181,6 +182,19 @@ def set_kms_key(step: Step, op: SetKmsKey) -> Done:
         raise InvalidArgument(message)
     if state.kms_key is None or not op.if_unset:
         state.kms_key = op.key
+    return Done()
+
+
+def mark_damaged(step: Step, op: MarkDamaged) -> Done:
+    """Change the list of damaged objects."""
+    if len(op.added) > DAMAGED_MAX or len(op.removed) > DAMAGED_MAX:
+        message = "too many entries"
+        raise InvalidArgument(message)
+    state = step.state
+    state.damaged = tuple(one for one in state.damaged if one not in op.removed)
+    for one in op.added:
+        if one not in state.damaged and len(state.damaged) < DAMAGED_MAX:
+            state.damaged += (one,)
     return Done()
 
 

@@ -52,6 +52,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.scratch import sort_names
 from nokv.errors import (
     ImportedObjectChanged,
+    NokvError,
     NoSpace,
     NotFound,
     NotPermitted,
@@ -81,6 +82,8 @@ from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Rows, Source
 from nokv.state.store.records import Drop, Session, body_of, decode_chunk, decode_drop, is_whiteout
 from nokv.state.store.txn import Present, Txn
+from nokv.types.damage import DAMAGED_MAX, MarkDamaged, entry_of
+from nokv.types.formats import DAMAGE_FORMAT
 from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.sources import ForeignObject
@@ -214,6 +217,7 @@ async def _check_shards(
             report.add("replica", f"node {node}", reason, shard.shard)
         for node, reason in sorted(skipped.items()):
             report.uncompared.append(Finding("replica", f"node {node}", reason, shard.shard))
+        known = await shard.damaged()
         listed = LmdbKV(place / "listed")
         try:
             report.listed += await _list(store, core.volume.volume, shard.shard, listed)
@@ -236,6 +240,7 @@ async def _check_shards(
             if check.missing:
                 async with _image(shard, place / "later", differing) as state:
                     await check.confirm(state)
+            await _mark_damaged(shard, check.damaged, known if deep else frozenset())
             for number, finding in enumerate(report.findings):
                 if found := users.get(finding.what):
                     paths = [await core.shards.path_of(shard.shard, path) for path in found]
@@ -248,6 +253,16 @@ async def _check_shards(
         with closing(LmdbKV(folder / "foreign")) as seen:
             await _check_imports(core, importing, seen, report)
     return report
+
+
+async def _mark_damaged(shard: Core, found: set[int], checked: frozenset[int]) -> None:
+    """Update the shard's list, so that writers do not reuse these objects."""
+    if found != checked and await shard.speaks(DAMAGE_FORMAT):
+        op = MarkDamaged(tuple(found), tuple(checked)[:DAMAGED_MAX])
+        try:
+            await shard.propose(op, (), shard.config.deadline_s, local=True)
+        except NokvError as error:
+            log.warning("the damage was not recorded, so publish with --no-reuse: %s", error)
 
 
 def _has_foreign(value: bytes) -> bool:
@@ -385,6 +400,8 @@ class _Check:
     def __post_init__(self) -> None:
         self.missing: list[bytes] = []
         """The first FINDINGS_MAX missing objects. The scratch store has all."""
+        self.damaged: set[int] = set()
+        """The entries for `MarkDamaged`."""
 
     async def run(self, state: LmdbReader, *, deep: bool, repair: bool) -> None:
         """Do all checks except `confirm`."""
@@ -424,6 +441,8 @@ class _Check:
 
     def _add(self, kind: str, what: str, detail: str) -> None:
         self._report.add(kind, what, detail, self._shard)
+        if kind in {"missing", "length", "corrupt"} and len(self.damaged) < DAMAGED_MAX:
+            self.damaged.add(entry_of(what))
 
     def _noted(self, obj: StoredObject, fact: bytes) -> bytes | None:
         return self._listed.get(_NOTES, _key(obj) + fact)

@@ -10,6 +10,7 @@ from enum import IntEnum, IntFlag
 from typing import Annotated, ClassVar
 
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.damage import MarkDamaged
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import (
@@ -817,6 +818,7 @@ Op = (
     | ForgetPins
     | Repack
     | MoveInline
+    | MarkDamaged
     | BeginWork
     | EndWork
 )

@@ -200,6 +200,9 @@ HISTORY_FORMAT: Final = 25
 MOVE_INLINE_FORMAT: Final = 25
 """From this format on, the worker moves inline bytes above `inline_max` to the object store."""
 
+DAMAGE_FORMAT: Final = 25
+"""From this format on, a shard lists its damaged objects, so that no writer reuses them."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

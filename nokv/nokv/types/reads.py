@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
 from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, since
@@ -313,6 +314,7 @@ Read = (
     | GetWork
     | ListPins
     | ListInline
+    | ListDamaged
 )
 
 OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline)
@@ -667,5 +669,6 @@ ReadValue = (
     | HoldsReply
     | PinsReply
     | InlineReply
+    | DamagedReply
     | WorkReply
 )

@@ -96,6 +96,7 @@ class Reuse:
         self._old = open_scratch()
         """The target's files."""
         self._has_old = False
+        self._damaged = frozenset[int]()
         self._copied: dict[Components, FileInfo] = {}
 
     def close(self) -> None:
@@ -111,6 +112,7 @@ class Reuse:
             old.executemany("INSERT OR IGNORE INTO sizes VALUES (?)", sizes)
             await asyncio.sleep(0)
         if old.total_changes and await self._core.speaks(MAPS_FORMAT):
+            self._damaged = await self._core.damaged()
             with suppress(*_GONE):
                 await self._list(target, len(plan.files) + len(plan.directories) + EXTRA_ENTRIES)
 
@@ -194,7 +196,7 @@ class Reuse:
                 else:
                     chunks = {one.index: one.chunk for one in found.chunks}
                 plans.append(plan_read(chunks, 0, attr.size))
-            await (await self._core.reader()).check_stored(plans)
+            await (await self._core.reader()).check_stored(plans, self._damaged)
             return True
         return False
 

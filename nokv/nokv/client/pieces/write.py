@@ -200,7 +200,7 @@ async def _check_stored(core: Core, ranges: Sequence[_Range]) -> None:
         for body, offset, length in ranges
     ]
     there = await core.shards.core(shard_of(ranges[0].body.version))
-    await (await there.reader()).check_stored(plans)
+    await (await there.reader()).check_stored(plans, await there.damaged())
 
 
 # ---------------------------------------------------------------- new pieces

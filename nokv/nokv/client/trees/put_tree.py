@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from nokv.client.files import local_tree, small_file_packs
+from nokv.client.files.damage import KnownDamage
 from nokv.client.files.publish_plan import BATCH_LEVELS
 from nokv.client.paths import Components, child, decode_name
 from nokv.client.scratch import in_pages
@@ -26,7 +28,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.objects.transfer.upload import Progress
-from nokv.types.values import FileType
+from nokv.types.values import At, Attr, FileType
 
 Locals: TypeAlias = "str | os.PathLike[str] | list[str] | list[Path]"
 """One local path, or several."""
@@ -53,6 +55,7 @@ class PutTree(IntoNamespace):
     ) -> None:
         super().__init__(LocalFiles(), fs, rules, report)
         self._progress = progress
+        self._damage = KnownDamage(fs.core)
         # With the time of its upload, a copy would look newer than a file that was replaced since.
         self._how = {"if_absent": not rules.replace, "keep_times": keep_times or rules.update}
 
@@ -85,6 +88,16 @@ class PutTree(IntoNamespace):
         for item in page:
             if item.target in needed:
                 self.keep(item)
+
+    async def repairs(self, item: Item, there: Attr) -> bool:
+        """Compare by SHA-256 if the target is newer, because it may have other contents."""
+        if (item.file_type, item.attr.size) != (FileType.REGULAR, there.size):
+            return False
+        file = At(there.view, there.inode)
+        return await self._damage.affects(self.fs.core.options, file, there.size) and (
+            item.attr.mtime_ns == there.mtime_ns
+            or there.sha256 == await asyncio.to_thread(_sha256, item.source)
+        )
 
     async def items(self, top: Item) -> AsyncIterator[Item]:
         """List everything first: through a mount, the copy may lie inside its source."""
@@ -151,6 +164,11 @@ class PutTree(IntoNamespace):
                 error.hint = "it is a symbolic link to nothing: remove it, or put to its target"
             raise
         self.report.add(item, "done")
+
+
+def _sha256(path: str) -> bytes:
+    with Path(path).open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 @contextmanager

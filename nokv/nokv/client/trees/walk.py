@@ -225,10 +225,15 @@ class TreeCopy(ABC):
             raise AlreadyExists("file exists", hint=Remedy.REPLACE)
         if verdict == "in the way":
             raise link_in_the_way(item.target)
-        if verdict in ("equal", "newer"):
+        if there and verdict in ("equal", "newer") and not await self.repairs(item, there):
             self.report.add(item, verdict)
             return False
         return True
+
+    async def repairs(self, item: Item, there: Attr) -> bool:
+        """Return whether a file has the bytes that its damaged target should have."""
+        del item, there
+        return False
 
     def start(self, on_start: OnStart | None) -> None:
         """Announce the files."""

@@ -31,6 +31,7 @@ from nokv.state.ops import set_lock, tokens
 from nokv.state.ops.attributes import set_acl
 from nokv.state.ops.attributes.set_quota import get_quota, need_countable
 from nokv.state.ops.contents import import_objects, token_uploads
+from nokv.state.ops.contents.mark_damaged import list_damaged
 from nokv.state.ops.delegations.read_delegations import get_delegation
 from nokv.state.ops.delegations.write_back import get_write_back
 from nokv.state.ops.encryption import decode_kms_key
@@ -79,6 +80,7 @@ from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.snapshot_access import visit
 from nokv.state.tree.token_cover import Above, cover_of
 from nokv.types.copies import GetQuota
+from nokv.types.damage import ListDamaged
 from nokv.types.delegations import GetDelegation
 from nokv.types.inline import ListInline
 from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
@@ -433,6 +435,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **token_uploads.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,
+    ListDamaged: list_damaged,
     ListInline: list_inline,
 }
 """Reads of the shard as a whole."""

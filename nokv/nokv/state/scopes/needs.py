@@ -30,6 +30,7 @@ from nokv.types import (
     views,
 )
 from nokv.types import reads as r
+from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.delegations import Delegate, GetDelegation
 from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
 from nokv.types.streams import AfterCopy
@@ -167,6 +168,7 @@ NEEDS: dict[type, Need] = {
     views.SnapshotRenew: lambda guard, op: guard.keep_snapshot(op.name, op.ttl_ns),
     views.SnapshotDelete: lambda guard, op: guard.own_snapshot(op.name),
     SetSchedule: never,  # a schedule protects against the token, and outlives it
+    MarkDamaged: never,
     RemoveSchedule: never,
     views.Clone: _create,
     views.CloneFirst: _create,
@@ -216,6 +218,7 @@ NEEDS: dict[type, Need] = {
     # reads of the shard
     r.StatFs: filtered,
     r.GetVolume: filtered,
+    ListDamaged: filtered,
     r.ReadEvents: filtered,
     views.ListSnapshots: filtered,
     ListSchedules: filtered,

@@ -8,7 +8,7 @@ from tests.unit.client.loopback import ROOT, served
 import nokv
 from nokv.client.pieces import read, write
 from nokv.client.pieces.read import Piece, read_pieces
-from nokv.errors import ObjectMissing
+from nokv.errors import ObjectCorrupt, ObjectMissing
 from nokv.objects.layout import BLOCKS_PREFIX
 from nokv.types.limits import BLOCK_BYTES
 
@@ -58,7 +58,7 @@ def test_random_generations(fs, seed, monkeypatch):
         fs.unlink(f"/{step - 1}", missing_ok=True)
 
 
-@pytest.mark.parametrize("harm", ["lost object", "patch", "cut", "other file"])
+@pytest.mark.parametrize("harm", ["lost object", "corrupt object", "patch", "cut", "other file"])
 def test_a_damaged_file_is_not_shared(fs, tmp_path, harm):
     pieces = {"frozen": random.randbytes(BLOCK_BYTES + 600_000)}
     save(fs, "/1", pieces)
@@ -66,6 +66,10 @@ def test_a_damaged_file_is_not_shared(fs, tmp_path, harm):
         max(objects(tmp_path), key=lambda one: one.stat().st_size).unlink()
         with pytest.raises(ObjectMissing):
             read_pieces(fs, [Piece("/1", 0, 9)], lambda _, file: file.read()[0])
+    elif harm == "corrupt object":
+        max(objects(tmp_path), key=lambda one: one.stat().st_size).write_bytes(bytes(BLOCK_BYTES))
+        with pytest.raises(ObjectCorrupt):
+            fs.read_bytes("/1")
     elif harm == "patch":
         fs.patch("/1", 7, b"other")
     else:

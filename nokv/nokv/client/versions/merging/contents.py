@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import stat
 import tempfile
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Final
 
+from nokv.client.files.damage import KnownDamage
 from nokv.client.files.read import fetch_map, read_at
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.states import Item
 from nokv.errors import (
     ImportedObjectChanged,
     NotSupported,
+    ObjectCorrupt,
+    ObjectMissing,
     ObjectUnreadable,
     PermissionDenied,
     ResultTooLarge,
@@ -39,6 +43,21 @@ class Contents:
     def __init__(self, loader: Loader) -> None:
         self._loader = loader
         self._text_bytes = 0
+        self._damage = KnownDamage(loader.core)
+
+    def repairs(self, source: Item, target: Item) -> bool:
+        """Whether the source has written the contents of a damaged file of the target again."""
+        a, b = source.node, target.node
+        if not a.sha256 or a.sha256 != b.sha256 or a.generation == b.generation:
+            return False
+        key = "repairs", source.at, target.at, target.version
+        return self._loader.fact(key, lambda: self._is_only_damaged(target, source))
+
+    async def _is_only_damaged(self, one: Item, other: Item) -> bool:
+        def is_damaged(item: Item) -> Awaitable[bool]:
+            return self._damage.affects(self._loader.options(item.version), item.at, item.node.size)
+
+        return await is_damaged(one) and not await is_damaged(other)
 
     def are_equal(self, one: Item, other: Item) -> bool:
         """Whether two inodes have the same type and contents. All directories count as equal."""
@@ -75,6 +94,11 @@ class Contents:
             return await self._have_same_maps(one, other)
         except (ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
             return False
+        except (ObjectCorrupt, ObjectMissing):
+            older, newer = sorted((one, other), key=lambda item: item.node.generation)
+            if await self._is_only_damaged(older, newer):
+                return False
+            raise
         return True
 
     async def _have_same_maps(self, one: Item, other: Item) -> bool:

@@ -124,7 +124,8 @@ class Comparison:
         base, source, target = self._aligned(file)
         is_touched = base and source and _is_touched(base, source)
         is_moved = file.names[BASE] != file.names[SOURCE]
-        if not (is_moved or is_touched or (base and source and self._differ(base, source))):
+        is_changed = is_moved or is_touched or (base and source and self._differ(base, source))
+        if not (is_changed or (source and target and self._contents.repairs(source, target))):
             return
         self.is_empty = False
         if base is None:
@@ -152,6 +153,7 @@ class Comparison:
         theirs, ours = attributes_of(source), attributes_of(target)
         if without_owner(theirs) == without_owner(ours):
             if self._contents.are_equal(source, target):
+                file.is_refilled = self._contents.repairs(source, target)
                 return
             # Editors on both sides may have kept the file of the base as their backup.
             before = self._files.entry(BASE, in_order(file.final)[0])
@@ -210,6 +212,8 @@ class Comparison:
         is_theirs = not equal(base, source)
         is_both = is_theirs and not equal(base, target)
         is_new = is_theirs and not (is_both and equal(source, target))
+        if self._contents.repairs(source, target):
+            is_new, is_both = True, False
         text = None
         if is_new and is_both:
             text = self._merged_lines(base, source, target)
