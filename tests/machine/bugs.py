@@ -664,7 +664,7 @@ def copy_is_not_imported(original: Any, *arguments: Any, **named: Any) -> Any:
     return msgspec.structs.replace(original(*arguments, **named), imported=b"")
 
 
-@plant("foreign", "a search for foreign objects skips the trash", (find_foreign, "_place"))
+@plant("foreign", "a search for foreign objects skips the trash", (find_foreign, "place_of"))
 def trash_is_not_searched(original: Any, *arguments: Any) -> Any:
     place = original(*arguments)
     return None if place is None or place[1] else place

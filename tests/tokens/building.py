@@ -44,6 +44,7 @@ from nokv.types.inline import ListInline, MoveInline
 from nokv.types.sources import (
     AddSource,
     FindForeign,
+    FindImported,
     Import,
     ImportedFile,
     ListSources,
@@ -609,6 +610,7 @@ ALLOWED: dict[type, Builder] = {
     v.GetSnapshot: lambda d: v.GetSnapshot(d.snapshot()[0]),
     v.ListSnapshots: lambda d: v.ListSnapshots(limit=d.one((1, 256))),
     v.Compare: _compare,
+    FindImported: lambda d: FindImported((both := _compare(d)).since, both.until),
     ListDamaged: lambda _: ListDamaged(),
     v.ListViews: lambda _: v.ListViews(),
     copies.GetQuota: lambda d: copies.GetQuota(d.address(is_directory)),

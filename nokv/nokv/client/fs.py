@@ -92,6 +92,7 @@ from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.private_copies import Runs
 from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import LEASE_S, Snapshots, lease_ns
+from nokv.client.versions.stored_imports import StoredImports, may_have_imports
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -1304,6 +1305,7 @@ class AsyncClient(ReadHandle):
 
         The replaced state is kept in an automatic snapshot. Files open in it become Stale. The
         directory keeps its quota; directories below it get the quotas of the snapshot.
+        If the snapshot is older than `sources.copy`, the call then stores those bytes again.
 
         Args:
             path: the directory; not the root.
@@ -1324,13 +1326,19 @@ class AsyncClient(ReadHandle):
             return Rollback(parent, name, snapshot, plain_path(path), keep_ns)
 
         try:
-            return await replace_contents(self._core, self._options, path, roll_back)
+            has_imports = await may_have_imports(self._core)
+            undo = await replace_contents(self._core, self._options, path, roll_back)
         except CrossesShard as error:
             if await self._core.shards.below(plain_path(path)):
                 raise
             name = quoted(shown_path(path))
             hint = f"copy what you need: nokv cp -r --at {snapshot} {name}/SOME {name}"
             raise error.reworded(hint=hint) from None
+        if has_imports:
+            stored = StoredImports(self._core, self._options, At(path=components(path)), path)
+            await stored.find(undo, snapshot)
+            await stored.keep()
+        return undo
 
     # ------------------------------------------------------------ the past
 

@@ -203,6 +203,9 @@ MOVE_INLINE_FORMAT: Final = 25
 DAMAGE_FORMAT: Final = 25
 """From this format on, a shard lists its damaged objects, so that no writer reuses them."""
 
+FIND_IMPORTED_FORMAT: Final = 25
+"""From this format on, a client can find the files whose `import --copy` it would undo."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

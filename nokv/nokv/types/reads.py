@@ -36,7 +36,14 @@ from nokv.types.merges import (
 from nokv.types.runs import GetWork, WorkReply
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
-from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
+from nokv.types.sources import (
+    FindForeign,
+    FindImported,
+    ForeignReply,
+    ImportedReply,
+    ListSources,
+    SourcesReply,
+)
 from nokv.types.space import HoldsReply, ListHolds, ListPins, PinsReply
 from nokv.types.streams import Retention
 from nokv.types.tokens import (
@@ -314,6 +321,7 @@ Read = (
     | GetWork
     | ListPins
     | ListInline
+    | FindImported
     | ListDamaged
 )
 
@@ -669,6 +677,7 @@ ReadValue = (
     | HoldsReply
     | PinsReply
     | InlineReply
+    | ImportedReply
     | DamagedReply
     | WorkReply
 )

@@ -13,7 +13,7 @@ from typing import ClassVar, Final, NamedTuple
 import msgspec
 from xxhash import xxh3_128_digest
 
-from nokv.types.formats import FOREIGN_FORMAT
+from nokv.types.formats import FIND_IMPORTED_FORMAT, FOREIGN_FORMAT
 from nokv.types.limits import CHUNK_BYTES, KEY_BYTES_MAX, NAME_BYTES_MAX
 from nokv.types.values import At, Lenient, Strict
 
@@ -246,3 +246,38 @@ class ForeignReply(Lenient, frozen=True, tag=50):
     def more(self) -> bool:
         """Whether another page follows."""
         return bool(self.after)
+
+
+class FindImported(Strict, frozen=True, tag=172):
+    """List imported files that two snapshots may store differently. Reply: ImportedReply."""
+
+    SINCE: ClassVar[int] = FIND_IMPORTED_FORMAT
+
+    snapshot: str
+    """The one whose files are listed."""
+    other: str
+    after: tuple[int, int] = (0, 0)
+    """`after` of the previous page."""
+
+
+class ImportedRow(Lenient, frozen=True):
+    """A file whose imported bytes are all stored, or one that is foreign only in this snapshot."""
+
+    view: int
+    inode: int
+    generation: int
+    imported: bytes
+    """`digest_of` its object; empty after a write."""
+    is_foreign: bool
+    is_twin: bool
+    """The other snapshot has the same body, and it is foreign in exactly one of the two."""
+
+
+class ImportedReply(Lenient, frozen=True, tag=172):
+    """A page, which may be empty although more follows."""
+
+    rows: tuple[ImportedRow, ...]
+    version: int
+    """That of the snapshot."""
+    more: bool = False
+    after: tuple[int, int] = (0, 0)

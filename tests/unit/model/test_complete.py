@@ -23,6 +23,7 @@ NOT_MODELLED = {
     "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
     "ListPins": STORAGE,
     "ListEndedPins": STORAGE,
+    "FindImported": "Its answer may contain more than is needed. test_stored_imports.py uses it.",
     "ListInline": f"{STORAGE} tests/machine/repacking.py checks the bytes in it.",
     "ListBodies": STORAGE,
     "CompareFiles": "Its answer depends on how bytes are cut into extents, which is open.",

@@ -107,8 +107,8 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
         if isinstance(error, PredicateFailed) and not await show_changes(
             fs, run, fs.runs.conflicts(name, path)
         ):
-            say("no name or contents that you can read differ: a directory was made anew, or")
-            say("something changed in one that is closed to you")
+            say("no name or contents that you can read differ: a directory was made anew,")
+            say("an import was copied, or something changed in a directory that is closed to you")
         if isinstance(error, NotFound):
             say(f"if {output.shown(path)} was renamed, add --from and its new path")
         say(f"copy {name} remains:")

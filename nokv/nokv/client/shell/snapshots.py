@@ -8,11 +8,12 @@ import stat
 from pathlib import PurePosixPath
 
 from nokv.client.fs import AsyncClient
-from nokv.client.paths import child, decode_name, plain_path, split
+from nokv.client.paths import at, child, decode_name, plain_path, split
 from nokv.client.shell.names import make_parents
 from nokv.client.trees.outcomes import OnOutcome
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.snapshots import LEASE_S
+from nokv.client.versions.stored_imports import StoredImports
 from nokv.errors import NotFound
 from nokv.types.formats import TRASH_FORMAT
 from nokv.types.views import SnapshotReply
@@ -54,24 +55,25 @@ async def restore_part(fs: AsyncClient, path: str, snapshot: str, on_outcome: On
     if is_protected:
         await fs.chmod(changed, stat.S_IMODE(attr.mode) | stat.S_IWUSR)
     try:
-        await make_parents(fs, path)
-        for one in (
-            [child(path, name) for name in await fs.listdir(path)] if is_refilled else [path]
-        ):
-            await fs.trash.put(one, missing_ok=True)
-        if now is None and was == shown.path_text:
-            await fs.clone(was, path, at=snapshot)
-            return
-        source = child(was, ".") if is_refilled else was
-        await fs.copy_tree(
-            source,
-            path,
-            at=snapshot,
-            preserve=True,
-            keep_links=True,
-            force=True,
-            on_outcome=on_outcome,
-        )
+        async with StoredImports(fs.core, fs.core.options, at(changed), changed).kept():
+            await make_parents(fs, path)
+            for one in (
+                [child(path, name) for name in await fs.listdir(path)] if is_refilled else [path]
+            ):
+                await fs.trash.put(one, missing_ok=True)
+            if now is None and was == shown.path_text:
+                await fs.clone(was, path, at=snapshot)
+                return
+            source = child(was, ".") if is_refilled else was
+            await fs.copy_tree(
+                source,
+                path,
+                at=snapshot,
+                preserve=True,
+                keep_links=True,
+                force=True,
+                on_outcome=on_outcome,
+            )
     finally:
         if is_protected and not is_refilled:  # otherwise it has the mode in the snapshot now
             await fs.chmod(changed, stat.S_IMODE(attr.mode))

@@ -103,10 +103,17 @@ async def history(core: Core, options: Options, path: AnyPath) -> list[Generatio
 
 
 def _both(known: Showing, row: Showing) -> Showing:
-    """Merge two rows of the same generation. Prefer a location that more than a lease retains."""
-    leased = all(holder.kind == HolderKind.LEASE for holder in known.holders)
+    """Merge two rows of the same generation. Prefer a location that more than a lease retains.
+
+    Of those, prefer the newest, because an older one may be from before `import --copy`.
+    """
+
+    def rank(one: Showing) -> tuple[bool, bool, int]:
+        is_pinned = any(holder.kind != HolderKind.LEASE for holder in one.holders)
+        return is_pinned, not one.version, one.version
+
     holders = dict.fromkeys(known.holders + row.holders)
-    return structs.replace(row if leased else known, holders=tuple(holders))
+    return structs.replace(max(known, row, key=rank), holders=tuple(holders))
 
 
 def _generation(row: Showing) -> Generation:

@@ -49,6 +49,7 @@ from nokv.client.versions.snapshots import (
     send_snapshot,
     temporary_snapshot,
 )
+from nokv.client.versions.stored_imports import StoredImports, undoes_copy
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -482,6 +483,7 @@ class Runs(Part):
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             PredicateFailed: the original differs from the state that was copied; see `conflicts`.
+                Also if `sources.copy` has stored its files since; use `merge` then.
             NotPermitted: the directory belongs to another user, or the copy is incomplete or
                 sandboxed.
             Immutable: the original contains an immutable or append-only file or directory.
@@ -528,8 +530,8 @@ class Runs(Part):
         try:
             end = await self._pin(_address(run), changed, target)
             made.append(changed)
+            home = await self._core.shards.core(shard_of(end.version))
             if force:  # older formats refuse the field, and have no incomplete copies
-                home = await self._core.shards.core(shard_of(end.version))
                 force = await home.speaks(WRITE_BACK_FORMAT)
             for attempt in range(TRIES):
                 now = f"{mark}-{attempt}"
@@ -546,6 +548,10 @@ class Runs(Part):
                     if shown_path(target) != run.path:
                         hint = f"check that it is the renamed {run.path}; if so, {hint}"
                     raise PredicateFailed(message, hint=hint)
+                if await undoes_copy(home, self._options, now, changed):
+                    message = "the copy is older than nokv import --copy of {}, and would undo it"
+                    hint = f"merge it instead: nokv run --merge {run.name}"
+                    raise PredicateFailed(message, shown_path(target), hint=hint)
                 try:
                     undo = await replace_contents(self._core, self._options, target, accept)
                     break
@@ -553,6 +559,9 @@ class Runs(Part):
                     if attempt == TRIES - 1:
                         raise
                 since = now
+            stored = StoredImports(self._core, self._options, address(target), target)
+            await stored.find(undo, changed, home)  # for copies of files that the copy has removed
+            await stored.keep()
         finally:
             for one in made:
                 with suppress(NokvError):  # otherwise it expires

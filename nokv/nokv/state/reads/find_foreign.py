@@ -41,7 +41,7 @@ def find_foreign(txn: Txn, caller: Caller, request: FindForeign) -> ForeignReply
     if not 1 <= request.limit <= PAGE_MAX or len(after) not in (0, keys.VIEW_BYTES, 32):
         message = f"a page needs a limit of 1 to {PAGE_MAX}, and the cursor of the previous one"
         raise InvalidArgument(message)
-    source, tops, locate = _tops(txn, caller, request)
+    source, tops, locate = tops_of(txn, caller, request)
     first = int.from_bytes(after[: keys.VIEW_BYTES], "big")
     views = sorted(view for view in tops if view >= first)
     if not views:
@@ -56,7 +56,7 @@ def find_foreign(txn: Txn, caller: Caller, request: FindForeign) -> ForeignReply
         _, ino, body, _ = keys.chunk_parts(key)
         extents = decode_chunk(body_of(value)).extents
         new = [one.data for one in extents if one.object == FOREIGN and (ino, one.data) not in rows]
-        place = _place(source, caller, (view, ino, body), tops[view], locate) if new else None
+        place = place_of(source, caller, (view, ino, body), tops[view], locate) if new else None
         if place is None:
             continue
         for data in dict.fromkeys(new):
@@ -70,7 +70,7 @@ def find_foreign(txn: Txn, caller: Caller, request: FindForeign) -> ForeignReply
     return ForeignReply(tuple(rows.values()), cut)
 
 
-def _tops(
+def tops_of(
     txn: Txn, caller: Caller, request: FindForeign
 ) -> tuple[Source, dict[int, tuple[int, int]], Locate]:
     """Return the state to read, each view's (top directory, trash) or 0, and how to find paths."""
@@ -120,7 +120,7 @@ def _path_then(
         names.append(name)
 
 
-def _place(
+def place_of(
     source: Source,
     caller: Caller,
     file: tuple[int, int, int],

@@ -56,6 +56,7 @@ from nokv.state.reads import (
 from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
 from nokv.state.reads.find_foreign import find_foreign
+from nokv.state.reads.find_imported import find_imported
 from nokv.state.reads.list_inline import list_inline
 from nokv.state.reads.paging import page_of_entries
 from nokv.state.scopes import needs, replies
@@ -115,7 +116,7 @@ from nokv.types.reads import (
 )
 from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules
-from nokv.types.sources import FindForeign, ListSources
+from nokv.types.sources import FindForeign, FindImported, ListSources
 from nokv.types.tokens import FindScopes
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.write_back import GetWriteBack
@@ -435,6 +436,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **token_uploads.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,
+    FindImported: find_imported,
     ListDamaged: list_damaged,
     ListInline: list_inline,
 }

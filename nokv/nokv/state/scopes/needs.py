@@ -215,6 +215,7 @@ NEEDS: dict[type, Need] = {
     merges.ReadNodes: read,
     merges.ListNodes: read,
     merges.CompareFiles: read,
+    sources.FindImported: read,
     # reads of the shard
     r.StatFs: filtered,
     r.GetVolume: filtered,

@@ -27,6 +27,7 @@ async def damage(running, *found):
                 await other.read(path)
 
 
+@pytest.mark.long(keep=6)
 @pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("way", ["publish", "equal time", "older", "merge", "merge without hash"])
 @in_loop

@@ -41,6 +41,7 @@ from nokv.client.versions.merging.states import Shield, States
 from nokv.client.versions.merging.steps import Steps
 from nokv.client.versions.merging.view_matching import SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
+from nokv.client.versions.stored_imports import StoredImports
 from nokv.errors import (
     CopyTooLarge,
     DryRunPassed,
@@ -320,6 +321,9 @@ class _Attempt(_Pinning):
             guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
             chown=wishes.chown,
         )
+        stored = StoredImports(self._core, self._options, *target)
+        if not (wishes.dry_run or wishes.keeps_own) and any(map(_may_be_foreign, self._files)):
+            await stored.find(seen, given or f"{UNDO_PREFIX}{undoes}{BEFORE_SUFFIX}", self._home)
         try:
             if self._git and self._git.lacking() and not wishes.dry_run:
                 if self._is_safe:
@@ -330,6 +334,7 @@ class _Attempt(_Pinning):
             done = await self._apply(op, plan, ways, sides, target)
         except LockHeld as error:
             raise tree.conflicts.of_locks(tops[0], error.paths, self._files) from None
+        await stored.keep()
         if done.merge and not undoes:  # the source is the base now
             result = result._replace(expect=expectations.digest((view, [])))
         return result._replace(
@@ -556,6 +561,12 @@ class _Attempt(_Pinning):
             self._clean_up, self._home, RemoveTree(parent, name.encode())
         )
         return copy, expect(made.value, ViewMade)
+
+
+def _may_be_foreign(file: MergeFile) -> bool:
+    """Whether the target gets contents from the source that may lie in another bucket."""
+    source = file.items[SOURCE] if file.is_brought or file.is_refilled else None
+    return source is not None and source.node.size > 0 and not source.node.sha256
 
 
 def _is_large(plan: Planned) -> bool:
