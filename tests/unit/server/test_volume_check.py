@@ -20,7 +20,7 @@ from nokv.admin.fsck import Report, check_volume
 from nokv.backup.compare_replicas import Comparison
 from nokv.backup.epochs import store_epoch
 from nokv.backup.lost_clusters import state_gone
-from nokv.client.cluster.core import Core
+from nokv.client.cluster.core import ClientConfig, Core
 from nokv.errors import NoSpace, NotPermitted
 from nokv.kv.errors import StoreFailed
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader
@@ -40,6 +40,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import Copy, CopyMode
+from nokv.types.damage import MarkDamaged, entry_of
 from nokv.types.shards import AddShard, MakeTree, Place, ShardMember
 from nokv.types.values import At, Caller, ChunkMap, Extent, ObjectPart
 from nokv.types.views import Clone, Rollback, SnapshotCreate, ViewMade
@@ -91,6 +92,17 @@ class Serving(Files):
     # What the check asks of its client.
 
     shard = 0
+    config = ClientConfig()
+    marked = frozenset[int]()
+
+    async def speaks(self, _format: int) -> bool:
+        return True
+
+    async def damaged(self) -> frozenset[int]:
+        return self.marked
+
+    async def propose(self, op: MarkDamaged, *_: object, **__: object) -> None:
+        self.marked = self.marked.difference(op.removed).union(op.added)
 
     @property
     def shards(self) -> Any:
@@ -140,6 +152,17 @@ def test_damaged_objects_lead_to_their_files(files: Serving) -> None:
     asyncio.run(files.store.put(files.write("changed", b"data"), b"DATA"))
     found = {one.kind: one.paths for one in files.run(deep=True).findings}
     assert found == {"missing": ("/d/lost",), "corrupt": ("/changed",)}
+
+
+def test_damage_is_listed_until_a_deep_check_finds_it_repaired(files: Serving) -> None:
+    files.delete(lost := files.write("lost", b"data"))
+    asyncio.run(files.store.put(changed := files.write("changed", b"data"), b"DATA"))
+    files.run(deep=True)
+    asyncio.run(files.store.put(changed, b"data"))
+    files.run()
+    assert files.marked == {entry_of(lost), entry_of(changed)}
+    files.run(deep=True)
+    assert files.marked == {entry_of(lost)}
 
 
 def test_damaged_objects_lead_to_the_views_that_inherit_them(files: Serving) -> None:

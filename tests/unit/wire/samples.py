@@ -17,10 +17,12 @@ import msgspec
 from nokv.types import (
     commands,
     copies,
+    damage,
     delegations,
     diffs,
     encryption,
     gc,
+    inline,
     locks,
     logs,
     merges,
@@ -57,6 +59,7 @@ MODULES = (
         delegations,
         write_back,
     ),
+    *(damage, inline),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
