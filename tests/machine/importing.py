@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
+from itertools import permutations
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from xxhash import xxh3_128_digest
 
+from nokv.errors import NotFound
 from nokv.state.context import load_inode
 from nokv.state.store.pinned import PinnedSource
 from nokv.types.damage import ListDamaged
-from nokv.types.formats import DAMAGE_FORMAT, FOREIGN_FORMAT
+from nokv.types.formats import DAMAGE_FORMAT, FIND_IMPORTED_FORMAT, FOREIGN_FORMAT
 from nokv.types.reads import BodyMap, GetVolume, Lookup
 from nokv.types.sources import (
     FindForeign,
+    FindImported,
     ForeignObject,
     ForeignReply,
     ForeignRow,
@@ -70,6 +74,12 @@ def compare(world: World) -> None:
         world.read(ROOT, FindForeign(view, limit=limit))
     for name in state.snapshots:
         world.read(ROOT, FindForeign(0, name, limit=limit))
+    names = [*state.snapshots][-3:] if state.format >= FIND_IMPORTED_FORMAT else []
+    for name, other in permutations(names, 2):
+        with suppress(NotFound):  # its lease has expired
+            for row in world.ask(FindImported(name, other)).rows:
+                uses = world.ask(FindForeign(0, name, row.view.to_bytes(8))).rows
+                assert row.is_foreign == any(one.inode == row.inode for one in uses), row
 
 
 def compare_found(

@@ -29,6 +29,7 @@ from nokv.errors import (
     NotFound,
     ObjectStoreDenied,
     PermissionDenied,
+    PredicateFailed,
 )
 from nokv.objects.external.import_source import SourceBucket
 from nokv.objects.s3.presigned_client import HttpClient
@@ -506,6 +507,28 @@ def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
             else:
                 with pytest.raises(ImportedObjectChanged):
                     await one.fs.read(f"{x}/a")
+
+    run(cluster, test)
+
+
+@pytest.mark.long
+def test_a_token_on_another_shard_does_not_undo_a_copy(cluster, bucket):
+    async def test(fs):
+        await fs.shards.mkdir(top := f"/{bucket.name}", await fs.shards.add())
+        await fs.sources.import_tree(bucket.url, x := f"{top}/x")
+        for path in (x, f"{x}/a", f"{x}/d/e/f", f"{x}/{ODD}", f"{x}/medium"):
+            await fs.chown(path, 4242, 4242)
+        token = await fs.tokens.create(bucket.name, write=x, user=4242)
+        async with nokv.connect(cluster.addresses, token=token.secret) as own:
+            copy = await own.runs.start(x)
+            await own.append(f"{copy.copy}/medium", b"+")
+            await fs.sources.copy(x)
+            bucket.change({"a": b"FIRST", "medium": b"other"})
+            with pytest.raises(PredicateFailed):
+                await own.runs.accept(copy.name)
+            await own.runs.merge(copy.name)
+        async with client(cluster) as other:
+            assert await tree(other, x) == FILES | {"medium": MEDIUM + b"+"}
 
     run(cluster, test)
 

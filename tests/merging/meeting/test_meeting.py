@@ -15,7 +15,7 @@ from nokv.state.views.inode_numbers import take_number
 from nokv.state.views.lifecycle import plan_copy
 from nokv.testing.s3server import S3Server
 
-pytestmark = pytest.mark.s3
+pytestmark = [pytest.mark.s3, pytest.mark.filterwarnings("ignore:.*may need their source")]
 
 BUGS = {
     "returning inode number": (

@@ -559,7 +559,9 @@ class Runs(Part):
                     if attempt == TRIES - 1:
                         raise
                 since = now
-            stored = StoredImports(self._core, self._options, address(target), target)
+            stored = StoredImports(
+                self._core, self._options, address(target), target, goes_back=False
+            )
             await stored.find(undo, changed, home)  # for copies of files that the copy has removed
             await stored.keep()
         finally:

@@ -118,9 +118,13 @@ class StoredImports:
     """The imported files that a directory had stored before a change.
 
     Its methods warn instead of failing, because the change itself takes effect in any case.
+    Unless the change `goes_back` in time, it may bring new imports, which remain foreign.
     """
 
-    def __init__(self, core: Core, options: Options, at: At, path: AnyPath) -> None:
+    def __init__(
+        self, core: Core, options: Options, at: At, path: AnyPath, *, goes_back: bool = True
+    ) -> None:
+        self._goes_back = goes_back
         self._core = self._home = core
         self._options = options._replace(consistency=Consistency.LINEARIZABLE)
         self._at, self._path = at, path
@@ -216,8 +220,9 @@ class StoredImports:
             async for view in windows(home, options, attr):
                 for index in view.chunks:
                     ranges = [
-                        (one.offset, await self._read(files, view, index, one))
+                        (one.offset, data)
                         for one in foreign_extents(view, index)
+                        if (data := await self._read(files, view, index, one))
                     ]
                     if ranges:
                         checked(await store_again(home, options, view, index, ranges, inline=True))
@@ -225,16 +230,18 @@ class StoredImports:
     async def _read(
         self, files: sqlite3.Connection, view: BodyView, index: int, extent: StoredExtent
     ) -> bytes:
-        """Return an extent's bytes from an equal stored file, or else from its source."""
+        """Return an extent's bytes from a stored file or its source; nothing for a new import."""
         attr, offset = view.attr, index * CHUNK_BYTES + extent.offset
         digest = digest_of(replace(decode_foreign(extent.data), seal=b""))
         keys = extent.object_offset, digest, offset, attr.inode, attr.generation
         if found := files.execute(_EQUAL, keys).fetchone():
             then = self._options._replace(at_version=self._version)
             return (await read_at(self._home, then, At(*found[:2]), found[2], extent.length))[1]
-        if self._was_independent is None:
-            self._was_independent = not await self._has_foreign(self._before)
         was_stored = files.execute("SELECT 1 FROM files WHERE inode = ?", (attr.inode,)).fetchone()
+        if not self._goes_back and (attr.is_imported or not was_stored):
+            return b""
+        if self._was_independent is None and not was_stored:
+            self._was_independent = not await self._has_foreign(self._before)
         if was_stored or self._was_independent:
             return await (await self._home.reader()).read(view.chunks, offset, extent.length)
         raise ObjectMissing("the replaced state has no copy of their bytes")

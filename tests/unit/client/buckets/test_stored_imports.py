@@ -116,3 +116,14 @@ async def test_nothing_is_copied_unless_it_was_stored(server):
         await fs.sources.copy("/a/x/d")
         with pytest.warns(UserWarning, match="--copy"):
             await fs.rollback("/a/x", "old")
+
+
+@pytest.mark.long
+@in_loop
+async def test_an_update_leaves_new_imports_foreign(server):
+    async with imported(server) as (fs, copy):
+        await fs.sources.copy(copy)
+        server.objects |= {"small": b"changed", "added": b"1"}
+        await fs.sources.refresh("/a/x")
+        await fs.merge("/a/x", copy)
+        assert (await fs.sources.copy(copy, dry_run=True)).files == 2

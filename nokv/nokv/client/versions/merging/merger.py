@@ -321,7 +321,7 @@ class _Attempt(_Pinning):
             guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
             chown=wishes.chown,
         )
-        stored = StoredImports(self._core, self._options, *target)
+        stored = StoredImports(self._core, self._options, *target, goes_back=bool(undoes))
         if not (wishes.dry_run or wishes.keeps_own) and any(map(_may_be_foreign, self._files)):
             await stored.find(seen, given or f"{UNDO_PREFIX}{undoes}{BEFORE_SUFFIX}", self._home)
         try:
