@@ -17,6 +17,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, EndRecalls, GetDelegation
 from nokv.types.formats import DELEGATIONS_FORMAT
+from nokv.types.inline import MoveInline
 from nokv.types.limits import PAGE_MAX, UINT63_MAX
 from nokv.types.results import Result
 from nokv.types.values import At, Caller, FileType
@@ -54,6 +55,8 @@ class DelegatingWorld(World):
         for at, known in self._memory.values():
             shown = self._read(at)
             assert shown.keys() == known.keys(), f"the names of {at} have changed"
+            if any(isinstance(one.op, MoveInline) for one in commands):
+                known.update({n: shown[n] for n in known if _is_still_valid(known[n], shown[n])})
             assert all(known[name] in (None, shown[name]) for name in known), f"{at} has changed"
         return results
 
@@ -86,6 +89,14 @@ class DelegatingWorld(World):
             if not page.more:
                 return shown
             page = self.ask(r.ReadDir(at, page.after, PAGE_MAX, plus=True))
+
+
+def _is_still_valid(known: object, shown: object) -> bool:
+    """Whether a file differs at most in the place of its inline bytes."""
+    match known, shown:
+        case (attr, list(runs)), (new_attr, list(new_runs)):
+            return attr == new_attr and all(one.data or one in new_runs for one in runs)
+    return False
 
 
 def delegating(machine: type[NamespaceMachine]) -> type[NamespaceMachine]:
