@@ -197,6 +197,7 @@ LOGGED_TOKEN_FORMAT: Final = 24
 
 HISTORY_FORMAT: Final = 25
 """From this format on, the collector retains what earlier moments of continuous backup need."""
+
 MOVE_INLINE_FORMAT: Final = 25
 """From this format on, the worker moves inline bytes above `inline_max` to the object store."""
 

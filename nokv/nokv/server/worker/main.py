@@ -558,6 +558,7 @@ class Worker:
         await self.shipper.look_for_copies()
         if not self.shipper.holds_collector:
             await self.collector.forget_pins()
+
     async def _move_inline(self, *, now: bool = False) -> None:
         if (await self.client.status()).format >= MOVE_INLINE_FORMAT and await self._may_delete():
             await (self.mover.run_now() if now else self.mover.run_if_due())
