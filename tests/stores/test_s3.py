@@ -394,3 +394,22 @@ def test_requests_end_while_the_loop_is_never_idle(s3: S3Server) -> None:
 
     ready = asyncio.Event()
     asyncio.run(main())
+
+
+def test_a_listing_of_streams_can_begin_anywhere(s3: S3Server) -> None:
+    folders = [f"streams/{c}-{n}/{shard}/" for c in "ab" for n in (1, 2) for shard in (0, 1)]
+    names = [f"{one}log-{n}" for one in (*folders, "streams/switches/") for n in (1, 2)]
+
+    async def main() -> None:
+        store = open_s3(bucket_name(), prefix="team", endpoint=s3.endpoint)
+        await store.ensure_bucket()
+        for name in names:
+            await store.put(name, b"x")
+        for after in (*names, *(f"{one}z" for one in folders)):
+            for prefix in ("streams/", "streams/a-2/", "streams/a-2/0/"):
+                if after.startswith(prefix):
+                    found = [one.name for one in (await store.list(prefix, after)).objects]
+                    assert found == [n for n in names if n > after and n.startswith(prefix)]
+        await store.close()
+
+    asyncio.run(main())

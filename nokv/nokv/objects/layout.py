@@ -28,6 +28,9 @@ BLOCKS_PREFIX = "blocks/"
 
 VOLUME_OBJECT = "volume.json"
 
+STREAMS_PREFIX = "streams/"
+"""Has the continuous backups."""
+
 PROBES_PREFIX = "probes/"
 """The prefix of the objects with which a signer tries the store. It deletes them at once."""
 

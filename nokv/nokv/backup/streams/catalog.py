@@ -31,6 +31,7 @@ from nokv.errors import (
 from nokv.kv.errors import ImageDamaged, ImageNewer
 from nokv.kv.image import ImageChecker, read_pieces
 from nokv.objects.interface import ObjectInfo, ObjectStore
+from nokv.objects.layout import STREAMS_PREFIX
 from nokv.paging import Pages
 from nokv.state.store import keys
 from nokv.state.store.records import decode_volume
@@ -39,7 +40,7 @@ from nokv.types.values import Volume
 LATEST: Final = "bucket:latest"
 NAME: Final = "continuous"
 """With the number 0, which no backup has, the place of the marks of restored clusters."""
-STREAMS: Final = "streams/"
+STREAMS: Final = STREAMS_PREFIX
 SWITCHES: Final = f"{STREAMS}switches/"
 _SWITCH: Final = re.compile(rf"{SWITCHES}([^/]+)-([0-9a-f]{{16}})\.json")
 _OBJECT: Final = re.compile(rf"{STREAMS}([^/]+)-([0-9a-f]{{16}})/([0-9a-f]{{4}})/")
@@ -175,7 +176,7 @@ async def worked_in(store: ObjectStore, lineage: Sequence[str]) -> list[Stream]:
 
 
 async def listings(store: ObjectStore, stream: Stream) -> dict[int, Listing]:
-    """List the objects of each shard in one pass, because S3 stores cannot skip names here."""
+    """List the objects of each shard in one pass."""
     found: dict[int, Listing] = {}
     for number in (*stream.older, stream.number):  # an older one is deleted after the newer exists
         one = msgspec.structs.replace(stream, number=number)

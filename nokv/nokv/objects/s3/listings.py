@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
+from yarl import URL
 
 from nokv.errors import ObjectStoreUnavailable
 from nokv.objects.s3.errors import Refused, parse_answer, tls_error
@@ -28,7 +29,9 @@ async def list_page(
         ObjectStoreError: there is no answer, or it is not a listing.
     """
     where, given = f"list {query['prefix']}", {name: one for name, one in query.items() if one}
-    url += "?" + urlencode({"list-type": "2", **given}, quote_via=quote)
+    bucket = URL(url)  # botocore must sign the host and the path that the server receives
+    url = f"{bucket.origin()}{bucket.raw_path}?"
+    url += urlencode({"list-type": "2", **given}, quote_via=quote)
     request = AWSRequest("GET", url, payer_headers())
     S3SigV4Auth(keys, "s3", region).add_auth(request)
     try:

@@ -31,7 +31,7 @@ from nokv.objects.interface import (
     check_name,
     check_prefix,
 )
-from nokv.objects.layout import BLOCKS_PREFIX
+from nokv.objects.layout import BLOCKS_PREFIX, STREAMS_PREFIX
 from nokv.objects.s3.bucket_urls import BUCKET_MARK, server_url
 from nokv.objects.s3.errors import answer_in
 from nokv.objects.s3.obstore_client import S3Client, Use
@@ -283,11 +283,11 @@ class S3Store(S3Client):
         """Send ListObjectsV2, and again with the continuation token while there are no names.
 
         The next page continues this listing. MinIO omits `a-b/x` from a listing that starts after
-        `a/x`, so only those of blocks start in the middle: their names have no such neighbours.
+        `a/x`, so only those of blocks and streams start in the middle: they lack such neighbours.
         """
         listing = self._listings.pop((prefix, after, limit), None)
         if listing is None:
-            start = after if prefix.startswith(BLOCKS_PREFIX) else ""
+            start = after if prefix.startswith((BLOCKS_PREFIX, STREAMS_PREFIX)) else ""
             if not prefix.endswith("/"):
                 start = max(start, prefix[:-1])
             if start.endswith("/"):
@@ -321,10 +321,10 @@ class S3Store(S3Client):
     async def _listing(
         self, client: Obstore, folder: str, after: str, limit: int
     ) -> AsyncIterator[_Untyped]:
-        """Yield lists of `limit` rows. The last may be shorter."""
+        """Yield lists of `limit` rows, without folder markers. The last may be shorter."""
         rows: list[_Untyped] = []
         async for page in self._pages(client, folder and f"{folder}/", after):
-            rows += page
+            rows += (row for row in page if not row["path"].endswith("/"))
             while len(rows) >= limit:
                 yield rows[:limit]
                 del rows[:limit]

@@ -8,6 +8,8 @@ import hashlib
 from collections.abc import Awaitable, Callable
 
 import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
 from tests.unit.objects.s3_mock import (
     Answer,
     Request,
@@ -19,6 +21,7 @@ from tests.unit.objects.s3_mock import (
     s3_mock,
 )
 
+from nokv.backup.streams.catalog import remove_ended
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
@@ -331,6 +334,55 @@ def test_an_empty_listing_is_one_request() -> None:
     with s3_mock() as server:
         on(server, body)
     assert len(server.seen) == 1
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "path"), [("http://{bucket}.s3.invalid", "/"), ("http://S3.invalid", "/bucket")]
+)
+def test_a_listing_is_signed_as_it_arrives(
+    endpoint: str, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def body(store: S3Store) -> None:
+        await store.list("")
+        (seen,) = server.seen
+        _, names, signature = (x.split("=")[1] for x in seen.headers["authorization"].split(","))
+        headers = {name: seen.headers[name] for name in names.split(";")}
+        request = AWSRequest("GET", path, headers, params=seen.query)
+        request.context["timestamp"] = headers["x-amz-date"]
+        auth = S3SigV4Auth(store.settings.keys(), "s3", seen.region)
+        text = auth.string_to_sign(request, auth.canonical_request(request))
+        assert signature == auth.signature(text, request)
+
+    with s3_mock() as server:
+        monkeypatch.setenv("HTTP_PROXY", server.url)
+        monkeypatch.setenv("NO_PROXY", "other.invalid")
+        monkeypatch.setenv("NOKV_S3_CLIENT", "obstore")
+        server.url = endpoint
+        on(server, body)
+
+
+def test_folder_markers_are_not_objects() -> None:
+    """Some tools add them when they copy a bucket."""
+
+    async def body(store: S3Store) -> None:
+        assert await all_names(store) == ["a/x"]
+
+    with s3_mock() as server:
+        server.buckets["bucket"] = dict.fromkeys(("team/", "team/a/", "team/a/x"), b"")
+        on(server, body)
+
+
+def test_the_search_for_ended_streams_skips_a_long_history() -> None:
+    async def body(store: S3Store) -> None:
+        await remove_ended(store, "c", 1, {1}, ())
+
+    with s3_mock() as server:
+        stream = f"team/streams/c-{1:016x}"
+        kept = {f"{stream}/0000/log-{n}": b"" for n in range(2001)}
+        server.buckets["bucket"] = kept | {f"{stream}/0001/log-0": b""}
+        on(server, body)
+    assert server.buckets["bucket"] == kept
+    assert server.operations.count("ListObjectsV2") == 2
 
 
 def test_a_listing_needs_no_content_length() -> None:
