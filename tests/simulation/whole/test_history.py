@@ -10,11 +10,12 @@ from tests.simulation.whole.cluster import Clock
 from tests.simulation.whole.stream_scene import main, run
 
 from nokv.backup.format import mark_of, place
+from nokv.backup.streams import damage
 from nokv.backup.streams.catalog import LATEST, choose
 from nokv.backup.streams.replay import Replay
 from nokv.client.cluster.shipping import flush, set_keep, set_switch, stream_status
 from nokv.client.shell.move_between_shards import move_data
-from nokv.errors import BackupGone, ObjectStoreDenied, Unavailable
+from nokv.errors import BackupGone, ObjectStoreDenied, ObjectUnreadable, Unavailable
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.shard import service
 from nokv.server.worker import shipper
@@ -178,6 +179,51 @@ async def damage_is_reported_and_repaired_and_earlier_moments_remain(scene):
     assert scene.leader.service.counters()["backup_failing"]
 
 
+async def the_history_outlasts_the_loss_of_its_keep_objects(scene):
+    shipper.REPLAY_MIN_S, fs = 0.0, scene.fs
+    await set_keep(fs.core, 3600 * S)
+    await fs.write_bytes("/a", BODY)
+    moment = now_ns(scene)
+    for _ in range(4):
+        await fs.append("/a", b"x")
+        await asyncio.sleep(5)
+    await scene.store.delete([one for one in scene.store.names if "/keep-" in one])
+    await flush(fs.core, check=True)
+    scene.cluster.kill(leader := scene.cluster.leader_or(1))
+    scene.cluster.start(leader)
+    since_ns = await earliest_ns(scene)
+    await scene.verify(until_ns=moment)
+    assert since_ns <= moment
+
+
+async def an_image_is_read_although_many_segments_follow_it(scene):
+    damage.NEW_OBJECTS, fs, store = 2, scene.fs, scene.store
+    await flush(fs.core, check=True)
+    await store.delete([max(one for one in store.names if "/image-" in one)])
+    await flush(fs.core, check=True)
+    data = await store.get(name := max(one for one in store.names if "/image-" in one))
+    await store.delete([name])
+    await store.put(name, data[:-1] + bytes([data[-1] ^ 1]))
+    for turn in range(3):
+        await fs.mkdir(f"/{turn}")
+        await flush(fs.core)
+    await flush(fs.core, check=True)
+    assert not (await scene.verify()).damaged
+
+
+async def an_archived_image_is_replaced_and_remains(scene):
+    async def refuse(name, *arguments):
+        if name in archived:
+            raise ObjectUnreadable(name)
+        return await get(name, *arguments)
+
+    archived = (await scene.listing()).images[-1].parts
+    get, scene.store.get = scene.store.get, refuse
+    await asyncio.sleep(130)
+    assert await scene.has_all(scene.store)
+    assert (await scene.listing()).images[-2].parts == archived
+
+
 async def a_new_stream_replaces_the_old_one_only_when_it_can(scene):
     fs, store, put = scene.fs, scene.store, scene.store.put
 
@@ -243,6 +289,9 @@ async def an_idle_shard_with_a_forgotten_restore_costs_less_than_two_dollars(sce
         each_moment_has_a_file_that_moves_between_unequal_clocks,
         the_complete_moment_is_just_before_the_first_object_that_a_mirror_lacks,
         damage_is_reported_and_repaired_and_earlier_moments_remain,
+        the_history_outlasts_the_loss_of_its_keep_objects,
+        an_image_is_read_although_many_segments_follow_it,
+        an_archived_image_is_replaced_and_remains,
         a_new_stream_replaces_the_old_one_only_when_it_can,
         a_hanging_request_is_sent_again,
         an_idle_shard_with_a_forgotten_restore_costs_less_than_two_dollars,

@@ -6,7 +6,7 @@ import io
 from typing import Final
 
 from nokv.backup.streams.layout import checked_body
-from nokv.errors import BackupDamaged, ObjectCorrupt, ObjectMissing
+from nokv.errors import BackupDamaged, ObjectCorrupt, ObjectMissing, ObjectUnreadable
 from nokv.kv.errors import ImageDamaged
 from nokv.kv.image import check_piece, read_pieces
 from nokv.objects.interface import ObjectStore
@@ -33,6 +33,8 @@ class DamageFinder:
         self._news: list[str] = []
         self.damaged: dict[str, str] = {}
         """The reason for each damaged object that still exists."""
+        self.archived: set[str] = set()
+        """These cannot be read now. They remain, because an operator can bring them back."""
 
     def stored(self, name: str, size_bytes: int) -> None:
         """Note an object that the worker has written."""
@@ -49,6 +51,7 @@ class DamageFinder:
             for known in (self._new, self._old)
         )
         self.damaged = {name: why for name, why in self.damaged.items() if name in listed}
+        self.archived &= present
         changed = {}
         for name, size in listed.items():
             known = self._old if name in self._old else self._new
@@ -60,14 +63,18 @@ class DamageFinder:
     async def read_some(self) -> bool:
         """Read the newest unread objects, and the longest waiting. Return whether it has news."""
         left, oldest = NEW_BYTES, [*self._old][:OLD_OBJECTS]
-        for name in [*self._new][: -NEW_OBJECTS - 1 : -1]:
+        archived = len(self.archived)
+        newest = [*reversed(self._new)]
+        # A busy shard writes more segments than a round reads, and they must not hide its images.
+        parts = [name for name in newest[NEW_OBJECTS:] if "/image-" in name]
+        for name in newest[:NEW_OBJECTS] + parts[:NEW_OBJECTS]:
             if left > 0:
                 left -= await self._read(name)
         self._credit_bytes = min(self._credit_bytes, 0) + OLD_BYTES
         for name in oldest:
             if self._credit_bytes > 0:
                 self._credit_bytes -= await self._read(name)
-        return bool(self._news)
+        return bool(self._news) or len(self.archived) > archived
 
     def take_news(self) -> list[str]:
         """Return the damage that was found since the last call."""
@@ -96,6 +103,9 @@ class DamageFinder:
             for piece in read_pieces(io.BytesIO(data)):
                 check_piece(piece)
         except ObjectMissing:  # the next listing shows whether it is needed
+            return ""
+        except ObjectUnreadable:
+            self.archived.add(name)
             return ""
         except (BackupDamaged, ImageDamaged, ObjectCorrupt) as error:
             return str(getattr(error, "message", error))

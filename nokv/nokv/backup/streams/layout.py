@@ -127,6 +127,10 @@ class Listing(NamedTuple):
         starts = (end - one.keep_ns for one, end in zip(self.keeps, ends, strict=True))
         return max(self.keeps[0].from_ns, *starts)
 
+    def keeps_since(self, since_ns: int) -> list[Keep]:
+        """Return the keeps that were in force at a moment or later."""
+        return [a for a, b in pairwise(self.keeps) if b.from_ns >= since_ns] + self.keeps[-1:]
+
     def after_gaps(self) -> list[Image]:
         """Return the images that no replay reaches from an earlier one."""
         return self.images[:1] + [
@@ -143,11 +147,11 @@ class Listing(NamedTuple):
         kept = {*before[-1:], *within[:1], *self.images[-2:], *{*within} & {*self.after_gaps()}}
         images = [one for one in self.images if one not in kept]
         images += [one for one in self.unfinished if one < self.images[-1]]
-        oldest = min(kept).last
+        oldest, keeps = min(kept).last, self.keeps_since(since_ns)
         return [
             *(part for one in images for part in one.parts),
             *(one.name for one in self.segments if one.last <= oldest),
-            *(a.name(self.folder) for a, b in pairwise(self.keeps) if b.from_ns < since_ns),
+            *(one.name(self.folder) for one in self.keeps if one not in keeps),
         ]
 
 

@@ -489,14 +489,20 @@ class Shipper:
                 self._shipped = 0
             if not self._shipped or (known and max(known) > listing.images[-1]):
                 found.append(f"an object of {self._folder} is missing")
+            for image in listing.images[-1:]:
+                needed = *image.parts, *(one.name for one in listing.chain(image.last))
+                found += (f"{name} is archived" for name in needed if name in finder.archived)
             if found:
                 self._damage = f"continuous backup needs a repair: {found[0]}"
                 self._is_image_wanted = True
                 log.warning("%s", self._damage)
             images = sorted({*listing.images, *{*self._listing.images} - known})
-            keeps = sorted({*listing.keeps, *self._listing.keeps[-1:]})
+            keeps = self._listing.keeps_since(self.since_ns)
+            keeps = sorted({*listing.keeps, *keeps})
             self._listing = listing._replace(images=images, keeps=keeps)
         self._unbroken_ns = max((one.wall_ns for one in listing.after_gaps()), default=0)
+        for keep in sorted({*keeps} - {*listing.keeps}):  # or the next leader prunes the history
+            await self._store.put(keep.name(self._folder), b"\n")
         for gap in listing.gaps(shipped):
             first = gap.start
             while first in gap and (last := await self._put_entries(first, gap[-1])):
