@@ -40,7 +40,7 @@ class SetKeep(Strict, frozen=True, tag=136):
 class AfterCopy(Strict, frozen=True, tag=137):
     """Record that later commands rely on an entry of another shard, as a move does. Result: Done.
 
-    The leader first raises the time of its log to that of the entry, by at most CLOCKS_APART_NS.
+    The leader first raises the time of its log to that of the entry, within CLOCKS_APART_NS.
     """
 
     SINCE: ClassVar[int] = HISTORY_FORMAT

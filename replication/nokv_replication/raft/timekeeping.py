@@ -49,8 +49,8 @@ class Timekeeper:
         return self._cluster_ns
 
     def raise_wall(self, wall_ns: int, ahead_max_ns: int) -> None:
-        """Stamp no earlier time from now on, but stay near the median at the next stamp."""
-        self._wanted = max(self._wanted, (wall_ns, ahead_max_ns))
+        """Stamp no earlier time from now on, unless it is so far ahead of all members."""
+        self._wanted = max(self._wanted[0], wall_ns), max(self._wanted[1], ahead_max_ns)
 
     def record_clock(self, peer: int, wall_ns: int, now_ns: int) -> None:
         """Store a peer's wall clock from an acknowledgement of this term."""
@@ -90,6 +90,7 @@ class Timekeeper:
         self.clamped_now = clamped != wall_ns
         self.clamped += self.clamped_now
         assert self._cluster_ns >= self.last.cluster_ns
-        wanted, self._wanted = min(self._wanted[0], median + self._wanted[1]), (0, 0)
+        fastest = min(max(clocks), median + WALL_CLAMP_NS)
+        wanted, self._wanted = min(self._wanted[0], fastest + self._wanted[1]), (0, 0)
         self.last = Times(max(self.last.wall_ns, clamped, wanted, 0), self._cluster_ns)
         return self.last

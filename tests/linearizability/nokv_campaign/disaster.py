@@ -138,13 +138,13 @@ class Disaster:
         # Once a later file is collected, only the snapshot keeps the first one.
         free = await self._store_file(store, folder, BAIT_BYTES + 1)
         await fs.unlink(f"{folder}/file")
-        if await _vanishes(store, free, COLLECT_S):
+        if await _vanishes(fs, folder, free, COLLECT_S):
             self._nodes.refuse_uploads()
             await fs.snapshots.delete("bait")
-            if await _vanishes(store, kept, REFUSED_S):
+            if await _vanishes(fs, folder, kept, REFUSED_S):
                 return
             self._nodes.accept_uploads()
-            if await _vanishes(store, kept, COLLECT_S):
+            if await _vanishes(fs, folder, kept, COLLECT_S):
                 return
         raise DeadlineExceeded(f"garbage was not collected within {COLLECT_S:g} s")
 
@@ -209,12 +209,14 @@ def _cluster_id(folder: ClusterFolder) -> str:
     return read_identity(folder.first_path / "data").cluster.cluster
 
 
-async def _vanishes(store: ObjectStore, name: str, timeout_s: float) -> bool:
+async def _vanishes(fs: AsyncClient, folder: str, name: str, timeout_s: float) -> bool:
     """Return whether an object is deleted in time."""
+    store = await fs.core.object_store()
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             with suppress(ObjectMissing):
-                while await store.head(name):  # noqa: ASYNC110  nobody reports it
+                while await store.head(name):
+                    await fs.utime(folder)  # cluster time passes only with entries
                     await asyncio.sleep(POLL_S)
             return True
     return False

@@ -7,7 +7,14 @@ import pytest
 from tests.unit.server.local import VOLUME, LocalShard
 
 from nokv.backup.streams.catalog import Stream, listings
-from nokv.backup.streams.layout import LAST, encode_segment, list_stream, part_name, segment_name
+from nokv.backup.streams.layout import (
+    LAST,
+    encode_segment,
+    list_end,
+    list_stream,
+    part_name,
+    segment_name,
+)
 from nokv.backup.streams.replay import Replay
 from nokv.errors import BackupDamaged, NotSupported
 from nokv.kv.image import LmdbImageSource, source_pieces
@@ -118,3 +125,23 @@ def test_one_request_lists_all_shards():
         found = asyncio.run(listings(store, STREAM))
     assert {n: one.segments[0].name for n, one in found.items()} == names
     assert requests.call_count == 1
+
+
+def test_the_end_of_a_long_stream_needs_few_requests():
+    async def ship(indexes):
+        for index in indexes:
+            await store.put(segment_name(FOLDER, index, index + 9, 0, 0), b"x")
+
+    async def run():
+        await store.put(part_name(FOLDER, ImageOpened(49_005, 0, 1, 0, 0), 7, 0) + LAST, b"x")
+        await ship(range(0, 45_000, 10))
+        earlier = await list_stream(store, FOLDER)
+        await ship(range(45_000, 50_000, 10))
+        whole = await list_stream(store, FOLDER)
+        with patch.object(store, "list", wraps=store.list) as requests:
+            assert await list_end(store, FOLDER, earlier.sizes) == whole
+            assert (await list_end(store, FOLDER, {})).end() == whole.end()
+        assert requests.call_count == 4
+
+    store = MemoryStore()
+    asyncio.run(run())

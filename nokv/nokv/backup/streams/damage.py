@@ -60,10 +60,9 @@ class DamageFinder:
         # Another leader may have stored the same segment, so the next reading decides.
         self._new |= changed
 
-    async def read_some(self) -> bool:
-        """Read the newest unread objects, and the longest waiting. Return whether it has news."""
+    async def read_some(self) -> None:
+        """Read the newest unread objects, and those that have waited longest."""
         left, oldest = NEW_BYTES, [*self._old][:OLD_OBJECTS]
-        archived = len(self.archived)
         newest = [*reversed(self._new)]
         # A busy shard writes more segments than a round reads, and they must not hide its images.
         parts = [name for name in newest[NEW_OBJECTS:] if "/image-" in name]
@@ -74,7 +73,6 @@ class DamageFinder:
         for name in oldest:
             if self._credit_bytes > 0:
                 self._credit_bytes -= await self._read(name)
-        return bool(self._news) or len(self.archived) > archived
 
     def take_news(self) -> list[str]:
         """Return the damage that was found since the last call."""

@@ -23,6 +23,8 @@ from nokv.wire.rpc import ImageOpened
 
 MAGIC: Final = b"NoKVlog1"
 LAST: Final = ".last"
+ENTRIES_BEFORE: Final = 1024
+"""How far before an image `list_end` looks for the segment that continues it."""
 _NUMBER: Final = "-([0-9a-f]{16})"
 _SEGMENT: Final = re.compile("log" + 4 * _NUMBER)
 _KEEP: Final = re.compile("keep" + 3 * _NUMBER)
@@ -174,6 +176,21 @@ async def list_stream(store: ObjectStore, folder: str) -> Listing:
     """List the folder of a stream, and ignore other files. Raises ObjectStoreError."""
     pages = Pages(partial(store.list, folder), "")
     return parse_listing(folder, [info async for page in pages for info in page.objects])
+
+
+async def list_end(store: ObjectStore, folder: str, known: dict[str, int]) -> Listing:
+    """List a stream quickly: take the segments long before its newest image from earlier sizes."""
+    objects, after = list[ObjectInfo](), ""
+    while (page := await store.list(folder, after)).more:
+        objects += page.objects
+        is_at_log, after = after < f"{folder}log" < page.after, page.after
+        if is_at_log and (images := parse_listing(folder, objects).images):
+            start = f"{folder}log{_hex(max(0, images[-1].last - ENTRIES_BEFORE))}"
+            after = max(after, min(start, max(known, default=start)))
+            objects += (
+                ObjectInfo(n, size, 0) for n, size in known.items() if page.after < n <= after
+            )
+    return parse_listing(folder, [*objects, *page.objects])
 
 
 def parse_listing(folder: str, objects: list[ObjectInfo]) -> Listing:

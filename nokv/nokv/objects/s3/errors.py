@@ -57,7 +57,7 @@ _OTHER_CAUSES |= {"create": _OTHER_CAUSES["put"], "list": _OTHER_CAUSES["get"]}
 _ENDPOINT = "check the endpoint"
 _FAILED_CONNECTIONS = (
     (
-        "UnknownIssuer|unable to get local issuer",
+        "UnknownIssuer|unable to get local issuer|self.signed certificate",
         "an unknown authority signed its certificate",
         "name its file: AWS_CA_BUNDLE",
     ),

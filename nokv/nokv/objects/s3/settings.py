@@ -132,6 +132,10 @@ def tls_context(authorities: bytes) -> ssl.SSLContext:
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # obstore accepts these too
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if not any(ssl.get_default_verify_paths()[:2]):  # as with python.org's build for macOS
+        from botocore.httpsession import get_cert_path
+
+        context.load_verify_locations(get_cert_path(verify=True))
     if authorities:
         context.load_verify_locations(cadata=_certificates(authorities).decode())
     return context

@@ -474,7 +474,9 @@ class Service:
         if call.role == Role.CLIENT and type(op) in OPERATOR_OPS:
             raise for_operators(type(op).__name__)
         if isinstance(op, AfterCopy):
-            self._group.raise_wall(op.wall_ns, CLOCKS_APART_NS)
+            # A token must not shift the timestamps of other users.
+            ahead_ns = CLOCKS_APART_NS if call.connection.caller is None else 10**9
+            self._group.raise_wall(op.wall_ns, ahead_ns)
         space = self._space
         if space.exhausted:
             self.no_space_total += 1

@@ -22,6 +22,7 @@ from nokv.backup.streams.layout import (
     Listing,
     Segment,
     encode_segment,
+    list_end,
     list_stream,
     parse_listing,
     part_name,
@@ -270,15 +271,20 @@ class Shipper:
             return
         folder = (await twice_if_late(self._announce, LATE_S)).folder(self._shard)
         if self._switch.is_on:
-            self._listing = listing = await self._list(folder)
+            self._listing = listing = await self._list(folder, is_whole=False)
             self._shipped = end.last if (end := listing.end()) else 0
             chain = listing.chain(listing.images[-1].last) if end else []
             self._replay_s = sum(SEGMENT_S + one.size_bytes / REPLAY_BYTES_PER_S for one in chain)
         self._folder = folder
 
-    async def _list(self, folder: str) -> Listing:
-        late_s = LATE_S * _pages(self._listing)
-        listing = await twice_if_late(partial(list_stream, self._store, folder), late_s)
+    async def _list(self, folder: str, *, is_whole: bool) -> Listing:
+        if is_whole:
+            listing = await list_stream(self._store, folder)
+            pages = len(listing.sizes) // LIST_NAMES_MAX  # so that it costs one page a sweep
+            self._list_due_s = self._now_s() + pages * self._config.sweep_interval_ms / 1000
+        else:
+            end = partial(list_end, self._store, folder, self._listing.sizes)
+            listing = await twice_if_late(end, LATE_S)
         if (furthest := listing.furthest()) and not await self._has_applied(furthest):
             raise self._lose()
         return listing
@@ -444,41 +450,37 @@ class Shipper:
             if not self._tending.done():
                 return
             self._tending.result()
-        now_s, sweep_s = self._now_s(), self._config.sweep_interval_ms / 1000
-        lists = reads = self._check_read < check_due
-        if now_s >= self._read_due_s:
-            reads, lists = True, lists or now_s >= self._list_due_s
-            self._read_due_s = now_s + sweep_s
-        if lists := lists or self._is_untidy or not self._has_recorded_keep():
+        reads = self._check_read < check_due
+        if self._now_s() >= self._read_due_s:
+            reads, self._read_due_s = True, self._now_s() + self._config.sweep_interval_ms / 1000
+        if reads or self._is_untidy or not self._has_recorded_keep():
             self._is_untidy = False
-            self._list_due_s = now_s + (_pages(self._listing) - 1) * sweep_s  # one page a sweep
-        if reads or lists:
-            self._tending = asyncio.create_task(self._tend(check_due, reads=reads, lists=lists))
+            self._tending = asyncio.create_task(self._tend(check_due, reads=reads))
 
-    async def _tend(self, check_due: int, *, reads: bool, lists: bool) -> None:
+    async def _tend(self, check_due: int, *, reads: bool) -> None:
         try:
-            if not (lists or await self._finder.read_some()):
-                return
             if not self._has_recorded_keep():
                 await self._node.version()  # without a majority, this must not hold the lock
                 async with self._lock:
                     await self._record_keep()
-            listing = await self._examine(reads=reads and lists)
+            listing = await self._examine(reads=reads)
             self._check_read = check_due
             if not self._is_image_wanted:
-                names = listing.superseded(self.since_ns)
-                self._tending_problem = await remove(self._store, [*names, *self._finder.damaged])
+                names = [*listing.superseded(self.since_ns), *self._finder.damaged]
+                self._tending_problem = await remove(self._store, names)
+                for name in () if self._tending_problem else names:
+                    listing.sizes.pop(name, None)
                 self._damage, self._checked = "", check_due
         except NokvError as error:
             if isinstance(error, ObjectStoreError):
                 self._tending_problem = f"continuous backup cannot be checked: {error.message}"
-            self._is_untidy = True
+            self._read_due_s = 0.0
             await asyncio.sleep(RETRY_MAX_S)
 
     async def _examine(self, *, reads: bool) -> Listing:
         """Find damage, close the gaps that the node's log can, and return the intact objects."""
         shipped, known, finder = self._shipped, {*self._listing.images}, self._finder
-        listing = await self._list(self._folder)
+        listing = await self._list(self._folder, is_whole=self._now_s() >= self._list_due_s)
         finder.compare(listing.sizes)
         if reads:
             await finder.read_some()
@@ -506,7 +508,7 @@ class Shipper:
         for gap in listing.gaps(shipped):
             first = gap.start
             while first in gap and (last := await self._put_entries(first, gap[-1])):
-                first, self._is_untidy = last + 1, True
+                first, self._is_untidy, self._list_due_s = last + 1, True, 0.0
         if not await read_announcement(self._store, self._cluster.cluster, self._switch.number):
             await self._announce()
         return listing
@@ -522,10 +524,6 @@ class Shipper:
             keep = Keep(keeps[-1].number + 1 if keeps else 0, from_ns, self._keep_ns)
             await twice_if_late(partial(self._store.put, keep.name(self._folder), b"\n"), LATE_S)
             keeps.append(keep)
-
-
-def _pages(listing: Listing) -> int:
-    return 1 + len(listing.sizes) // LIST_NAMES_MAX
 
 
 async def _status(node: OwnNode) -> rpc.StreamStatus:
