@@ -20,8 +20,11 @@ import sys
 if "nokv.server.worker" in " ".join(sys.orig_argv):
     from nokv.server.worker.shipper import Shipper
 
+    async def switch(self):
+        return self._switch
+
     check = Shipper.check
-    Shipper.check = lambda self, flush=False: check(self)
+    Shipper.check = lambda self, flush=False: switch(self) if flush else check(self)
 """
 """The collector still respects drills, but deletes before the bucket has the state."""
 
