@@ -24,6 +24,7 @@ from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.runs import BeginWork, EndWork
+from nokv.types.s3 import Prune
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.space import Repack
@@ -47,6 +48,7 @@ from nokv_model.ops import (
     merging,
     names,
     place_on_shard,
+    pruning,
     publishing,
     quotas,
     read_delegations,
@@ -76,6 +78,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Rename: names.rename,
     c.SetAttr: attributes.set_attr,
     c.SetXattr: attributes.set_xattr,
+    Prune: pruning.prune,
     c.SetEtag: attributes.set_etag,
     c.RemoveXattr: attributes.remove_xattr,
     c.Publish: publishing.publish,

@@ -28,6 +28,7 @@ from tests.machine.drawing import (
 )
 
 from nokv.types import commands as c
+from nokv.types import s3
 from nokv.types.commands import PublishMode, RenameFlag, StageMode
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import DAMAGED_MAX, MarkDamaged
@@ -259,6 +260,19 @@ def set_etag(d: Drawing, s: int) -> c.InnerOp:
         return truncate(d, s)
     at = d.at(s, kind=d.one((filled, regular, regular, anything)))
     return c.SetEtag(at, d.often(("a", "b", "c" * 255), ("", "c" * 256)))
+
+
+def mark(d: Drawing, s: int) -> c.InnerOp:
+    at = d.at(s, kind=d.one((empty_directory, empty_directory, filled)))
+    name = d.one((s3.IMPLICIT, s3.IMPLICIT, s3.PROPERTIES))
+    return c.SetXattr(at, name, d.first_rights(at))
+
+
+def prune(d: Drawing, s: int) -> c.InnerOp:
+    if not d.has_pruning:
+        return rmdir(d, s)
+    at = d.at(s, kind=d.often((empty_directory, lambda one: bool(one.xattrs)), (anything,)))
+    return s3.Prune(at, d.often((0, 1, 1, 1, 2), (3,)), d.chance(2))
 
 
 def clear_range(d: Drawing, s: int) -> c.InnerOp:
@@ -573,6 +587,8 @@ INNER = (
     compact,
     clear_range,
     set_etag,
+    mark,
+    prune,
     import_files,
     stage_swap,
 )

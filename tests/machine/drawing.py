@@ -18,9 +18,11 @@ from nokv.types.formats import (
     FOREIGN_FORMAT,
     KMS_FORMAT,
     MERGE_FORMAT,
+    S3_FORMAT,
     TOKEN_FORMAT,
 )
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
+from nokv.types.s3 import first_rights
 from nokv.types.values import (
     ROOT_INODE,
     ROOT_VIEW,
@@ -152,6 +154,17 @@ class Drawing:
     @property
     def has_etags(self) -> bool:
         return self._model.state.format >= ETAG_FORMAT
+
+    @property
+    def has_pruning(self) -> bool:
+        return self._model.state.format >= S3_FORMAT
+
+    def first_rights(self, at: At) -> bytes:
+        try:
+            inode = Resolver(self._model.state.forest, Caller()).resolve(at)
+        except OSError:
+            return b""
+        return first_rights(inode.uid, inode.gid, inode.mode)
 
     def foreign(self) -> bool:
         """Whether a request for maps accepts foreign extents."""

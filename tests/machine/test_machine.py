@@ -78,6 +78,13 @@ def test_foreign_objects(seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.seeds(1)
+def test_prefixes(seed: int) -> None:
+    """An emptied directory is removed or hidden."""
+    run(focused("prefixes"), _examples(seed, FOREIGN_EXAMPLES))
+
+
+@pytest.mark.long
+@pytest.mark.seeds(1)
 def test_etags(seed: int) -> None:
     """Copies keep an ETag, and each write clears it."""
     run(focused("etags"), _examples(seed, FOREIGN_EXAMPLES))

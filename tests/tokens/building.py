@@ -41,6 +41,7 @@ from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.inline import ListInline, MoveInline
+from nokv.types.s3 import Prune
 from nokv.types.sources import (
     AddSource,
     FindForeign,
@@ -552,6 +553,7 @@ ALLOWED: dict[type, Builder] = {
     c.Publish: _publish,
     c.Pack: lambda d: c.Pack(_upload(d), 8, bytes(8)),
     c.PublishPacked: _packed,
+    Prune: lambda d: Prune(d.address(is_directory), d.one((0, 1, 2)), deletes_marker=True),
     c.SetEtag: lambda d: c.SetEtag(d.address(is_file), "e"),
     c.ClearRange: lambda d: c.ClearRange(d.address(is_file), 1, 2),
     c.StageSwap: _stage_swap,

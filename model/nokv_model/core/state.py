@@ -61,6 +61,8 @@ class View:
     """The first view that it continues, by replacements and copies of directories above."""
     scope: int = 0
     """The scope that it is, or was when it ended."""
+    first_inode: int = 0
+    """Of a copy: lower numbers are older than it."""
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,7 @@ from nokv.types.limits import (
 )
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.runs import BeginWork, EndWork
+from nokv.types.s3 import Prune, Removal
 from nokv.types.schedules import SetSchedule
 from nokv.types.sources import AddSource, Import
 from nokv.types.space import REPACK_MAX, Repack
@@ -182,6 +183,9 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
     match op:
         case Delegate():
             _require(0 < op.holder <= UINT63_MAX, "a holder out of range")
+        case Prune():
+            check_at(op.target)
+            _require(op.removal in set(Removal), "no such removal")
         case c.DelegateWrites():
             check_at(op.root)
             _require(0 <= op.inodes <= INODES_MAX, "too many inode numbers")

@@ -9,7 +9,7 @@ from nokv.errors import (
 )
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import SNAPSHOT_ACCESS_FORMAT
+from nokv.types.formats import S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -17,6 +17,7 @@ from nokv.types.limits import (
     COPY_INLINE_BYTES_MAX,
 )
 from nokv.types.results import Published
+from nokv.types.s3 import PROPERTIES
 from nokv.types.values import At, FileType
 from nokv_model.core import access, snapshot_access
 from nokv_model.core.access import FROZEN, R, Resolver, X
@@ -51,6 +52,7 @@ def copy(step: Step, op: Copy) -> Published:
     step.set_content(inode, fresh, body=step.new_body() if content else 0)
     inode.size, inode.sha256, inode.generation = size, sha256, step.version
     inode.imported, inode.etag = source.imported, source.etag
+    _label(step, source, inode)
     step.touch(inode, modified=True)
     step.event(EventKind.PUBLISH, inode, (parent, op.name))
     return Published(inode.number, step.version, size, 0, step.forest.attr(inode))
@@ -77,11 +79,23 @@ def copy_range(step: Step, op: CopyRange) -> Copied:
         step.resized(inode)
     inode.size, inode.sha256, inode.generation = size, b"", step.version
     inode.imported, inode.etag = None, ""
+    if copied == source.size == size:
+        _label(step, source, inode)
     step.touch(inode, modified=True)
     if not access.is_root(step.caller):
         step.clear_privileges(inode)
     step.event_of(EventKind.PUBLISH, inode)
     return Copied(inode.number, step.version, size, copied, step.forest.attr(inode))
+
+
+def _label(step: Step, source: Inode, inode: Inode) -> None:
+    """Give a whole copy the ETag and the S3 metadata of its source."""
+    if source.etag and step.state.format >= S3_FORMAT:
+        inode.etag = source.etag
+        if PROPERTIES in source.xattrs:
+            inode.xattrs[PROPERTIES] = source.xattrs[PROPERTIES]
+        else:
+            inode.xattrs.pop(PROPERTIES, None)
 
 
 def _source(step: Step, at: At, version: int) -> Inode:

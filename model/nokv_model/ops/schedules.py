@@ -105,6 +105,11 @@ def _directory(state: State, one: Schedule) -> Inode | None:
     return next((i for i in copies if forest.is_shown(i) and forest.path(i) == one.seen_at), None)
 
 
+def has_schedule(state: State, directory: Inode) -> bool:
+    """Return whether a schedule takes snapshots of a directory."""
+    return any(_directory(state, one) is directory for one in state.schedules.values())
+
+
 def _seen(state: State, one: Schedule, directory: Inode) -> Schedule:
     """Store a schedule with what it knows of its directory."""
     path = seen_at = state.forest.path(directory)

@@ -632,6 +632,7 @@ def _copied(
             replaces if top else -1,
             ((origin, version), *step.state.views[origin].origins),
             restorer=step.caller.uid if by_rollback else None,
+            first_inode=step.state.next_inode,
             inherited=None
             if identity
             else _origin(step, shown, shown.inodes[origin, root.number], version),

@@ -25,7 +25,7 @@ from nokv.state.ops.contents import (
 from nokv.state.ops.delegations import read_delegations, write_back
 from nokv.state.ops.gc import repack, retention
 from nokv.state.ops.merging import merge, merge_steps
-from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
+from nokv.state.ops.names import create, move_to_trash, place_on_shard, prune, remove, rename
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
@@ -51,6 +51,7 @@ from nokv.types.copies import Copy
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
 from nokv.types.results import ResultValue
+from nokv.types.s3 import Prune
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
 from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken
@@ -75,17 +76,31 @@ SESSIONLESS: tuple[type, ...] = (
 """Operations that may run without a session."""
 
 _KEEPING_WALKS = frozenset(
-    {Copy, Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, SetEtag, Symlink, Unlink}
+    {
+        Copy,
+        Create,
+        Link,
+        Mkdir,
+        Pack,
+        Prune,
+        Publish,
+        PublishPacked,
+        SetAttr,
+        SetEtag,
+        Symlink,
+        Unlink,
+    }
 )
 """Operations after which `Txn.walks` is still right. Only these and the steps of a merge
 may use it.
 
-`SetAttr` of a directory and `Unlink` of a symbolic link clear it themselves.
+`Prune`, `SetAttr` of a directory and `Unlink` of a symbolic link clear it themselves.
 """
 
 _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **create.HANDLERS,
     **remove.HANDLERS,
+    **prune.HANDLERS,
     **rename.HANDLERS,
     **set_attr.HANDLERS,
     **publish.HANDLERS,
@@ -122,6 +137,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
     **arguments.CHECKS,
+    **prune.CHECKS,
     **publish.CHECKS,
     **publish_packed.CHECKS,
     **repack.CHECKS,

@@ -27,6 +27,7 @@ from nokv.types.inline import MoveInline
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.runs import BeginWork, EndWork
+from nokv.types.s3 import Prune
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.shards import (
     AddShard,
@@ -373,6 +374,7 @@ InnerOp = (
     | SetXattr
     | RemoveXattr
     | SetEtag
+    | Prune
     | Publish
     | Pack
     | PublishPacked
@@ -733,6 +735,7 @@ Op = (
     | SetXattr
     | RemoveXattr
     | SetEtag
+    | Prune
     | Publish
     | Pack
     | PublishPacked
@@ -875,6 +878,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
 SHRINKING_OPS: tuple[type[Strict], ...] = (
     Unlink,
     Rmdir,
+    Prune,
     RemoveTree,
     StageDrop,
     OpenSession,
@@ -917,6 +921,8 @@ def is_shrinking(op: Op) -> bool:
     """Whether a command is accepted even if the disk is nearly full."""
     if isinstance(op, Replay):
         return all(isinstance(step.op, SHRINKING_OPS) for step in op.steps)
+    if isinstance(op, Atomic):
+        return all(map(is_shrinking, op.ops))
     return isinstance(op, SHRINKING_OPS)
 
 

@@ -186,6 +186,9 @@ REPACK_FORMAT: Final = 22
 ETAG_FORMAT: Final = 22
 """From this format on, a file can have an ETag."""
 
+S3_FORMAT: Final = 25
+"""From this format on, the nodes prune emptied directories, and copies keep S3 metadata."""
+
 WORK_FORMAT: Final = 24
 """From this format on, a clone records its commands, their sandbox, and whether it is merged."""
 

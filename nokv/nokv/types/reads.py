@@ -9,6 +9,7 @@ from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
 from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, since
+from nokv.types.formats import FOREIGN_FORMAT, S3_FORMAT, since
 from nokv.types.gc import (
     EndedPinsReply,
     GetPendingDrops,
@@ -120,6 +121,8 @@ class ReadDir(Strict, frozen=True, tag=4):
     plus: bool = False
     """With attributes (readdirplus)."""
     at_version: int = PRESENT
+    for_s3: Annotated[bool, since(S3_FORMAT)] = False
+    """With `plus`: set `DirEntry.has_keys`."""
 
 
 class ScanDir(Strict, frozen=True, tag=60):
@@ -375,6 +378,8 @@ class DirEntry(Lenient, frozen=True):
     """With `ScanDir`: the length of the names of its extended attributes."""
     hole_bytes: int = 0
     """With `attr`: as in `AttrReply`, or UNCOUNTED."""
+    has_keys: bool | None = None
+    """With `for_s3`: whether S3 shows this directory; None if a short search cannot decide."""
 
 
 class DirPage(Lenient, frozen=True, tag=4):

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.fair_share import Share
 from nokv.server.net.rpc import error_reply
@@ -15,10 +17,11 @@ from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.error_mapping import proposal_error
 from nokv.state.machine import StateMachine
-from nokv.types.commands import Command, DelegateWrites
+from nokv.types.commands import Atomic, Command, DelegateWrites
 from nokv.types.delegations import Delegate
 from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
+from nokv.types.s3 import Prune, Removal
 from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import Outcome as WireOutcome
@@ -67,6 +70,7 @@ class Proposals:
         leader_address: Callable[[], str],
         wait_s: Callable[[Command], float],
         clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        is_watched: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self.clients_max = clients_max
         self.machine: Final = machine
@@ -76,6 +80,8 @@ class Proposals:
         self.leader_address: Final = leader_address
         self.wait_s: Final = wait_s
         self.order: Final = Order()
+        self.is_watched: Final = is_watched
+        """Whether this node serves a watch of an inode with this number."""
         self.grants = 0
         """Requests for a delegation that have no outcome yet."""
         self.stalled: Final[dict[_Batch, float]] = {}
@@ -135,11 +141,23 @@ class Proposals:
             # without them.
             if self.machine.format < STATE_FORMAT:
                 payload = encode_command(command)
+            elif type(command.op) is Atomic and any(map(self._ends_watch, command.op.ops)):
+                never = int(Removal.NEVER)
+                ops = (
+                    replace(op, removal=never) if self._ends_watch(op) else op
+                    for op in command.op.ops
+                )
+                command = replace(command, op=replace(command.op, ops=tuple(ops)))
+                payload = encode_command(command)
             if is_grant or self.grants or recalls.may_hold_back:
                 batch.propose_in_order(position, command, payload)
             else:
                 batch.propose(position, command, payload)
             last = position
+
+    def _ends_watch(self, op: object) -> bool:
+        """Return whether an operation may prune a watched directory. The state has no watches."""
+        return type(op) is Prune and op.removal == Removal.IF_UNUSED and self.is_watched(op.inode)
 
     def tick(self) -> None:
         """Refuse the waiting commands whose client has left, or needs other outcomes of the batch.

@@ -223,6 +223,7 @@ class Service:
             self.leader_address,
             self._wait_s,
             clients_max,
+            watches.has_root,
         )
         self.shares: Final = Shares(now_s, _later, lambda: port.between_entries)
         self.lock_waits: Final = LockWaits()

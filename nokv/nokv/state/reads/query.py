@@ -59,6 +59,7 @@ from nokv.state.reads.find_foreign import find_foreign
 from nokv.state.reads.find_imported import find_imported
 from nokv.state.reads.list_inline import list_inline
 from nokv.state.reads.paging import page_of_entries
+from nokv.state.reads.s3_keys import has_keys
 from nokv.state.scopes import needs, replies
 from nokv.state.scopes.guard import Guard, outside
 from nokv.state.store import keys
@@ -275,6 +276,8 @@ def _read_dir(source: Source, caller: Caller, request: ReadDir) -> DirPage:
         for key, value in rows
         if key[16:] != hidden
     )
+    if request.for_s3 and found.inode.nlink > 2:
+        entries = tuple(_with_keys(source, caller, one) for one in entries)
     last = rows[-1][0] if rows else None
     after = request.after if last is None else last[16:]
     if cut is not None:
@@ -299,6 +302,13 @@ def _entry(source: Source, view: int, name: bytes, value: bytes, holes: Holes | 
         return DirEntry(name, ino, dentry.file_type, shown)
     attr = _named(source, view, dentry)
     return DirEntry(name, ino, dentry.file_type, shown, attr, 0, 0, holes.count(attr))
+
+
+def _with_keys(source: Source, caller: Caller, entry: DirEntry) -> DirEntry:
+    if entry.attr is None or entry.file_type != FileType.DIRECTORY:
+        return entry
+    found = has_keys(source, caller, entry.view, entry.inode)
+    return msgspec.structs.replace(entry, has_keys=found)
 
 
 def _with_access(source: Source, caller: Caller, entry: DirEntry) -> DirEntry:

@@ -32,6 +32,7 @@ from nokv.types import (
 from nokv.types import reads as r
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.delegations import Delegate, GetDelegation
+from nokv.types.s3 import Prune
 from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
 from nokv.types.streams import AfterCopy
 from nokv.types.values import At
@@ -129,6 +130,7 @@ NEEDS: dict[type, Need] = {
     c.RemoveTree: _remove,
     c.Rename: _rename,
     c.SetAttr: _write_target,
+    Prune: _write_target,  # it never removes the root of a view
     c.SetEtag: _write_target,
     c.SetXattr: _write_target,
     c.RemoveXattr: _write_target,

@@ -9,17 +9,20 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from nokv.errors import ResultTooLarge
 from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import Context, above, ancestors_of, is_directory, names_inside, root_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, body_of, decode_count
+from nokv.state.tree.acl import names_bytes
 from nokv.state.tree.lock_tables import end_inode_locks
 from nokv.state.tree.logs import end_log
 from nokv.state.tree.resolve import Found
 from nokv.state.views.flatten import moved
 from nokv.types.events import EventKind
+from nokv.types.limits import XATTR_LIST_BYTES_MAX
 
 _BACKLINK = Family.BACKLINK
 
@@ -29,6 +32,23 @@ def xattrs_of(source: Source, view: int, ino: int) -> tuple[tuple[bytes, bytes],
     prefix = keys.inode(view, ino)
     rows = source.scan(Family.XATTR, prefix, keys.after_prefix(prefix))
     return tuple((key[len(prefix) :], body_of(value)) for key, value in rows)
+
+
+def with_xattr(
+    ctx: Context, view: int, ino: int, inode: Inode, name: bytes, encoded: bytes | None
+) -> Inode:
+    """Set or remove an attribute, and return the inode to write. Raises ResultTooLarge."""
+    key = keys.xattr(view, ino, name)
+    had = bool(inode.xattr_bytes) and ctx.txn.get(Family.XATTR, key) is not None
+    size = inode.xattr_bytes + ((encoded is not None) - had) * (len(name) + 1)
+    if size + names_bytes(inode) > XATTR_LIST_BYTES_MAX:
+        message = f"names of attributes over {XATTR_LIST_BYTES_MAX} bytes"
+        raise ResultTooLarge(message)
+    if encoded is not None:
+        ctx.txn.put(Family.XATTR, key, encoded)
+    elif had:
+        ctx.txn.delete(Family.XATTR, key)
+    return replace(inode, xattr_bytes=size)
 
 
 def add_size(ctx: Context, view: int, ino: int, inode: Inode, delta: int) -> None:

@@ -369,6 +369,10 @@ class Watches:
 
     # ------------------------------------------------------------ groups
 
+    def has_root(self, inode: int) -> bool:
+        """Return whether an inode with this number is watched, in any view."""
+        return inode in self._by_inode or any(one.root[1] == inode for one in self._ready)
+
     def _join(self, watch: Watch) -> None:
         """Make a watch live. It must have received everything up to the head."""
         assert watch.cursor == self.head, "a live watch with a gap"

@@ -235,6 +235,11 @@ def _write_back(ctx: Context, found: Found, more_bytes: int) -> None:
     _announce(ctx, EventKind.XATTR, found, after)
 
 
+def store_xattrs(ctx: Context, found: Found, after: Inode) -> None:
+    """Write an inode that `with_xattr` has returned, and record the event."""
+    _write_back(ctx, found, after.xattr_bytes - found.inode.xattr_bytes)
+
+
 def set_xattr(ctx: Context, op: SetXattr) -> Done:
     """Set an extended attribute."""
     if op.name in acl.NAMES:

@@ -45,12 +45,12 @@ from nokv.state.store.records import Dentry, Inode, body_of, decode_chunk
 from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.directories import Directory, searchable
-from nokv.state.tree.inodes import add_size
+from nokv.state.tree.inodes import add_size, with_xattr
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import SNAPSHOT_ACCESS_FORMAT
+from nokv.types.formats import S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -61,6 +61,7 @@ from nokv.types.limits import (
     MERGED_INLINE_BYTES_MAX,
 )
 from nokv.types.results import Published
+from nokv.types.s3 import PROPERTIES
 from nokv.types.values import At, FileType, InodeFlag, StoredChunk
 
 # On CPython 3.11, looking up an enum member costs as much as reading a record from the store.
@@ -180,6 +181,7 @@ def copy(ctx: Context, op: Copy) -> Published:
     rows = _read_whole(body)
     drop_body(ctx, view, ino, inode)
     after = write_whole(ctx, body.found.inode, rows, view, ino, inode)
+    after = _labelled(ctx, body, view, ino, after)
     if ctx.caller.uid:
         after = replace(after, mode=permissions.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)
@@ -197,10 +199,21 @@ def _make(ctx: Context, op: Copy, body: _Body, parent: Directory) -> Published:
     ino = ctx.new_inode()
     empty = Inode(mode, uid, gid, 1, 0, now, now, now, directory, name=op.name, acls=acls)
     after = write_whole(ctx, body.found.inode, _read_whole(body), view, ino, empty)
+    after = _labelled(ctx, body, view, ino, after)
     ctx.store_inode(view, ino, after)
     ctx.put_dentry(view, directory, op.name, Dentry(_REGULAR_FILE, ino))
     count_entries(ctx, view, directory, 1, after.size)
     return _published(ctx, view, directory, op.name, ino, after)
+
+
+def _labelled(ctx: Context, body: _Body, view: int, ino: int, inode: Inode) -> Inode:
+    """Return the inode of a whole copy with the source's ETag, and give it the S3 metadata."""
+    found = body.found
+    if not found.inode.etag or ctx.counters.format < S3_FORMAT:
+        return inode
+    value = body.source.get(Family.XATTR, keys.xattr(found.view, found.ino, PROPERTIES))
+    inode = with_xattr(ctx, view, ino, inode, PROPERTIES, value and body_of(value))
+    return replace(inode, etag=found.inode.etag)
 
 
 def _read_whole(body: _Body) -> list[tuple[bytes, StoredChunk]]:
@@ -313,6 +326,8 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
         imported=b"",
         etag="",
     )
+    if done == body.size == after.size:
+        after = _labelled(ctx, body, view, ino, after)
     if ctx.caller.uid:
         after = replace(after, mode=permissions.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)

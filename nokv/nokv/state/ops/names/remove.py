@@ -104,11 +104,18 @@ def rmdir(ctx: Context, op: Rmdir) -> Done:
     need_directory(inode, op)
     if inode.children:
         raise NotEmpty("{}: directory not empty", printable_at(op.parent, op.name))
-    _take_directory(ctx, parent, op.name)
+    remove_empty(ctx, parent, op.name, view, ino, inode)
+    return removed(ctx)
+
+
+def remove_empty(
+    ctx: Context, parent: Found, name: bytes, view: int, ino: int, inode: Inode
+) -> None:
+    """Remove a directory that the caller has checked."""
+    _take_directory(ctx, parent, name)
     ctx.add_usage(parent.view, parent.ino, -1, 0, -int(view != parent.view))
     end_empty(ctx, parent.view, view, ino, inode)
-    announce(ctx, EventKind.REMOVE, parent, op.name, ino, inode, inode_view=view)
-    return removed(ctx)
+    announce(ctx, EventKind.REMOVE, parent, name, ino, inode, inode_view=view)
 
 
 def remove_tree(ctx: Context, op: RemoveTree) -> Done:

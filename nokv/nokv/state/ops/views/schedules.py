@@ -95,6 +95,13 @@ def _directory(txn: Txn, schedule: Schedule) -> Found | None:
     return found if is_copy and path_of(txn, found.view, found.ino) == schedule.seen_at else None
 
 
+def has_schedule(txn: Txn, found: Found) -> bool:
+    """Return whether a schedule takes snapshots of a directory."""
+    first = first_number(found.ino, found.inode)
+    places = (_directory(txn, one) for one in schedules_of(txn) if one.first_number == first)
+    return any(one and (one.view, one.ino) == (found.view, found.ino) for one in places)
+
+
 def _follow(ctx: Context, schedule: Schedule, found: Found) -> Schedule:
     """Return a schedule with the present place and path of its directory."""
     if tracked_place(ctx.txn, schedule.track) != (found.view, found.ino):
