@@ -142,6 +142,18 @@ class Contents:
             read, lambda: self._loader.ask(read, item.version, BytesReply)
         ).data
 
+    def readable_xattr(self, item: Item, name: bytes) -> bytes:
+        """Return the same, or nothing if the caller may not read the inode."""
+        request = GetXattr(item.at, name, item.version)
+
+        async def read() -> bytes:
+            try:
+                return (await self._loader.ask(request, item.version, BytesReply)).data
+            except PermissionDenied:
+                return b""
+
+        return self._loader.fact((request, "readable"), read)
+
     def merged_lines(self, base: Item, source: Item, target: Item) -> bytes | None:
         """Return a text with the changes of both sides; None if they overlap or it is no text."""
         items = target, base, source

@@ -15,8 +15,10 @@ from nokv.client.versions.merging.results import (
     ONE_NAME,
     REMOVED_AND_CHANGED,
 )
+from nokv.client.versions.merging.s3_marks import merge_marks
 from nokv.client.versions.merging.states import TOP, Item, Key
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
+from nokv.types.s3 import MARKS
 
 LISTED_MAX: Final = 4096
 """A larger removed directory is not listed if the target's recent changes lie elsewhere."""
@@ -27,7 +29,7 @@ OWNER: Final = ("uid", "gid")
 def attributes_of(item: Item) -> Attributes:
     """Return what a merge compares one by one. The top directory keeps its own permissions."""
     node = item.node
-    found: Attributes = dict(node.xattrs)
+    found: Attributes = {name: value for name, value in node.xattrs if name not in MARKS}
     if item.key != TOP:
         found |= {"mode": (stat.S_IMODE(node.mode), node.acls), "flags": node.flags}
         found |= {"uid": node.uid, "gid": node.gid}
@@ -88,6 +90,7 @@ class Comparison:
                 self._changed[file] = None
                 self.unlisted.add(file)
         await each(self._changed, self._compare)
+        await each(self._changed, self._merge_marks)
         rivals: list[tuple[MergeFile, MergeFile, int, bool]] = []
         await each(self._changed, lambda file: rivals.extend(self._rivals(file)))
         await self._files.load_names()
@@ -135,6 +138,12 @@ class Comparison:
         else:
             self._merge_inode(file, base, source, target)
             self._merge_names(file, base, source, target)
+
+    def _merge_marks(self, file: MergeFile) -> None:
+        _, source, target = file.items
+        if source and target and source.node.xattrs != target.node.xattrs:
+            merge_marks(file, self._contents, self._conflicts, self._states.loader.core.caller)
+            self.is_empty &= not (file.marks or file.is_brought or file.has_conflict)
 
     def _differ(self, one: Item, other: Item) -> bool:
         same_attributes = attributes_of(one) == attributes_of(other)

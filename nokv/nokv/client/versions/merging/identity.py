@@ -32,6 +32,7 @@ class MergeFile:
         "is_refilled",
         "is_rewritten",
         "items",
+        "marks",
         "mtime_ns",
         "names",
         "number",
@@ -55,6 +56,8 @@ class MergeFile:
         """The target's inode gets these contents."""
         self.attributes: Attributes | None = None
         """None: those of the inode."""
+        self.marks: tuple[tuple[bytes, bytes | None], ...] = ()
+        """The attributes of S3 that the target's inode gets from the source, with their digests."""
         self.mtime_ns: int | None = None
         self.forced: int | None = None
         """The side whose names it has, because a conflict was resolved."""

@@ -30,6 +30,7 @@ from nokv.types.commands import (
 )
 from nokv.types.limits import BLOCK_BYTES, MERGE_HOLDS_MAX
 from nokv.types.merges import ASIDE_PREFIX, Aspect, Bring, Check, Refill
+from nokv.types.s3 import HIDDEN
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Caller
 
 _FILE = Aspect.DATA | Aspect.ATTRIBUTES
@@ -47,11 +48,17 @@ def new_attributes(file: MergeFile) -> Attributes:
 def new_xattrs(file: MergeFile, contents: Contents) -> dict[bytes, bytes | None]:
     """Return the extended attributes to set; None for a removed one. Raises Missing."""
     other = file.items[TARGET if file.is_brought else SOURCE]
-    return {
+    found = {
         name: None if digest is None or other is None else contents.xattr(other, name)
         for name, digest in new_attributes(file).items()
         if isinstance(name, bytes)
     }
+    for name, digest in () if file.is_brought else file.marks:
+        if digest is None or other is None:
+            found[name] = None
+        elif (value := contents.readable_xattr(other, name)) or name == HIDDEN:
+            found[name] = value
+    return found
 
 
 def depths(files: list[MergeFile]) -> dict[MergeFile, int]:
@@ -325,8 +332,8 @@ class Steps:
         flags = new.get("flags", node.flags if file.is_brought else 0)
         if fields or flags:
             self._add(file, SetAttr(at, flags=cast("int", flags) or None, **fields))
-        if (aspects or new) and not file.is_brought:
-            self._check(file, aspects | (Aspect.ATTRIBUTES if new else 0))
+        if (aspects or new or xattrs) and not file.is_brought:
+            self._check(file, aspects | (Aspect.ATTRIBUTES if new or xattrs else 0))
 
 
 def _target(file: MergeFile) -> Item:

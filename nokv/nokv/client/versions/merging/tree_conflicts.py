@@ -7,7 +7,9 @@ from nokv.client.versions.merging.file_conflicts import attributes_of, force, wi
 from nokv.client.versions.merging.identity import MergeFile, MergeFiles, Slot, in_order
 from nokv.client.versions.merging.resolution import Conflicts
 from nokv.client.versions.merging.results import MOVED_INTO_EACH_OTHER, ONE_NAME, REMOVED_AROUND_IT
+from nokv.client.versions.merging.s3_marks import mark_of
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
+from nokv.types.s3 import IMPLICIT
 
 
 class TreeConflicts:
@@ -96,6 +98,12 @@ class TreeConflicts:
                     self._kept.add(directory)
                 continue
             is_decided = directory.forced is not None
+            if not is_decided and mark_of(directory.items[BASE], IMPLICIT):  # it was only a prefix
+                self._kept.discard(directory)
+                directory.final = directory.names[TARGET] or directory.names[SOURCE]
+                if directory.final:
+                    self._has_moved = True
+                    continue
             side = directory.forced if is_decided else self._winner(file)
             side = self._conflicts.default_winner if side is None else side
             if side is None and self._conflicts.is_cache(file):  # it ends with its directory
