@@ -113,7 +113,8 @@ async def test_only_implied_directories_end_with_their_last_key(s3, fs):
     await fs.workspaces.convert("/b/workspace")
     for key in keys:
         await s3("DELETE", key)
-    assert await s3.keys_of() == ["made/", "put/", "workspace/"]
+    assert await s3.keys_of() == ["put/"]
+    assert await fs.listdir("/b") == ["made", "put", "workspace"]
 
 
 @pytest.mark.parametrize("top", ["plain", "setgid", "acl"])

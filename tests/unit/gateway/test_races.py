@@ -14,7 +14,7 @@ from functools import partial
 import pytest
 from tests.unit.gateway.calling import S3, in_world
 
-from nokv.gateway.namespace import buckets, changes, copies, uploads
+from nokv.gateway.namespace import buckets, changes, copies, directories, uploads
 from nokv.types.commands import Exists
 
 RUNNER = ContextVar("runner")
@@ -72,7 +72,7 @@ def _steps(monkeypatch):
                 raise asyncio.CancelledError
         return await call(*arguments)
 
-    for module in (buckets, changes, copies, uploads):
+    for module in (buckets, changes, copies, directories, uploads):
         for name in {"ask", "change", "propose_uploads"} & vars(module).keys():
             monkeypatch.setattr(module, name, partial(gated, getattr(module, name)))
 
@@ -145,13 +145,13 @@ async def test_two_requests_act_like_one_after_the_other(s3, fs, case):
 
 
 @pytest.mark.planted("gateway", "name")
-@pytest.mark.parametrize("name", ["conditions_are_only_read", "pruning_has_no_predicate"])
+@pytest.mark.parametrize("name", ["conditions_are_only_read"])
 @in_world
 async def test_the_search_finds_missing_predicates(s3, fs, monkeypatch, name):
     for predicate in ("VersionIs", "GenerationIs"):
         monkeypatch.setattr(changes, predicate, lambda at, _: Exists(at))
     with pytest.raises(AssertionError):
-        await explore(s3, fs, CASES[1 if name.startswith("conditions") else 7])
+        await explore(s3, fs, CASES[1])
 
 
 @pytest.mark.parametrize("dies", [True, False])
@@ -188,13 +188,12 @@ async def test_either_the_abort_or_the_complete_wins(s3):
 
 
 @in_world
-async def test_a_repeated_delete_removes_the_directories_that_a_dead_gateway_left(s3, fs):
+async def test_a_dead_gateway_leaves_a_key_or_no_directories(s3, fs):
     for steps in itertools.count():
         await s3("PUT", "/b/d/e/a")
         first = Runner(s3("DELETE", "/b/d/e/a"))
         has_ended, first.is_dead = await first.run(steps), True
         await first.run()
-        await s3("DELETE", "/b/d/e/a")
-        assert not await fs.listdir("/b")
+        assert await s3.keys_of() == ["d/e/a"] or not await fs.listdir("/b")
         if has_ended:
             break

@@ -20,7 +20,7 @@ from nokv.errors import (
 )
 from nokv.gateway.protocol.errors import S3Error
 from nokv.types.limits import NAME_BYTES_MAX
-from nokv.types.reads import AttrReply, GetAttr, Read
+from nokv.types.reads import AttrReply, BytesReply, GetAttr, GetXattr, ListXattr, NamesReply, Read
 from nokv.types.values import At, Attr
 
 T = TypeVar("T")
@@ -39,6 +39,7 @@ class Bucket(NamedTuple):
     options: Options
     root: At
     umask: int = 0o022
+    is_alias: bool = False
 
     @property
     def version(self) -> int:
@@ -62,6 +63,14 @@ class Bucket(NamedTuple):
         except MISSING:
             return None
 
+    async def xattr_names(self, names: Components) -> tuple[bytes, ...]:
+        """Return the names of a path's extended attributes. This needs no read permission."""
+        return (await self.ask(ListXattr(self.at(names), self.version), NamesReply)).names
+
+    async def xattr(self, names: Components, name: bytes) -> bytes:
+        """Return an extended attribute of a path."""
+        return (await self.ask(GetXattr(self.at(names), name, self.version), BytesReply)).data
+
     async def directory(self, names: Components = ()) -> Attr | None:
         """Return the attributes of a path if it is a directory."""
         attr = await self.stat(names)
@@ -71,7 +80,13 @@ class Bucket(NamedTuple):
         """Return the attributes of the bucket's directory. Raises NoSuchBucket."""
         attr = await self.directory()
         if attr is None:
-            raise S3Error("NoSuchBucket", f"the token has no bucket {self.name!r} in its scopes")
+            message = f"the token has no bucket {self.name!r} in its scopes"
+            if "--" in self.name:
+                message = (
+                    f"{self.name!r} is no bucket of this token, and no snapshot of a whole bucket:"
+                    " a snapshot of a subdirectory needs an --alias for that directory"
+                )
+            raise S3Error("NoSuchBucket", message)
         return attr
 
 
@@ -97,7 +112,9 @@ class Buckets:
         if not NAME.fullmatch(name):
             raise S3Error("InvalidBucketName", f"{name!r} cannot be the name of a bucket")
         path = self.aliases.get(name, (*self.root, name.encode()))
-        return Bucket(name, fs.core, fs.core.options, At(path=path), self.umask)
+        return Bucket(
+            name, fs.core, fs.core.options, At(path=path), self.umask, name in self.aliases
+        )
 
     async def find(self, fs: AsyncClient, name: str) -> Bucket:
         """Return a bucket. `BUCKET--SNAPSHOT` is a snapshot, unless a directory has that name."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -26,12 +26,14 @@ from nokv.errors import (
     IsADirectory,
     NoAttribute,
     NotEmpty,
+    NotPermitted,
     NotSupported,
+    PermissionDenied,
     PredicateFailed,
 )
-from nokv.gateway.namespace import objects
+from nokv.gateway.namespace import directories, objects, rights
 from nokv.gateway.namespace.buckets import MISSING, Bucket, names_of
-from nokv.gateway.namespace.objects import EMPTY_ETAG, IMPLICIT, PROPERTIES, TRIES, Properties
+from nokv.gateway.namespace.objects import EMPTY_ETAG, TRIES, Properties
 from nokv.gateway.protocol.errors import S3Error
 from nokv.types.commands import (
     Atomic,
@@ -39,29 +41,28 @@ from nokv.types.commands import (
     InnerOp,
     Mkdir,
     Predicate,
-    RemoveXattr,
-    Rmdir,
     SetAttr,
     SetEtag,
     SetXattr,
     Unlink,
     VersionIs,
 )
-from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.copies import Copy
 from nokv.types.formats import ETAG_FORMAT
 from nokv.types.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
-from nokv.types.reads import Access, AttrReply, BytesReply, GetXattr, ListXattr, NamesReply
+from nokv.types.reads import Access, AttrReply, Lookup
 from nokv.types.results import AtomicDone, Published
+from nokv.types.s3 import IMPLICIT, PROPERTIES, first_rights
 from nokv.types.shards import shard_of
-from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr
+from nokv.types.values import At, Attr, Caller
 
 _RACES: Final = (*MISSING, AlreadyExists, IsADirectory, NoAttribute, NotEmpty, PredicateFailed)
 """The errors of a command if its key has changed since it was planned. It then had no effect."""
-_ACLS: Final = {1: ACCESS_LIST, HAS_DEFAULT_ACL: DEFAULT_LIST}
-"""By their bits in `Attr.acls`."""
 
 Make = Callable[[At, bytes, int], InnerOp]
-"""Returns the operation that creates a file, given its directory, name and mode."""
+"""Returns the operation that writes a file, given its directory, name and mode.
+
+The name must be free, unless `Target.keeps_inode`."""
 
 
 def matches(header: str, etag: str) -> bool:
@@ -105,6 +106,10 @@ class Target:
         self.is_marker = key.endswith("/")
         self.replaced: Attr | None = None
         self._depth = 0
+        self.may_keep_inode = not is_part
+        self.keeps_inode = False
+        """Whether the file gets a new generation, as from the SDK, and so keeps all its rights."""
+        self._hidden: directories.Entries = ()
         self._predicates: tuple[Predicate, ...] = ()
         encoded = key.encode()
         if len(encoded) > KEY_BYTES_MAX or max(map(len, encoded.split(b"/"))) > NAME_BYTES_MAX:
@@ -124,22 +129,36 @@ class Target:
         if not stat.S_ISDIR(self.directory.mode):
             is_link = stat.S_ISLNK(self.directory.mode)
             raise self._conflict(self._depth, "a symbolic link" if is_link else "a file")
-        await _refuse_links_above(bucket, names[: self._depth])
+        await _way_to(bucket, names[: self._depth])
         self.core = await bucket.core.shards.core(shard_of(self.directory.view))
         if not await self.core.speaks(ETAG_FORMAT):
             raise NotSupported("this cluster is too old to store ETags: upgrade all nodes")
         self.replaced, self._predicates, etag = None, (), None
         if self._depth == len(names) - 1 and not self.is_marker:
             self.replaced = await bucket.stat(names, follow=False)
+        self._hidden = ()
         if self.replaced and stat.S_ISDIR(self.replaced.mode):
-            raise self._conflict(len(names), "a directory")
+            tree = await directories.hidden_tree(bucket, names, self.replaced)
+            if tree is None or self.replaced.view != self.directory.view:
+                raise self._conflict(len(names), "a directory")
+            self.replaced, self._hidden = None, tree
+        self.keeps_inode = await self._can_keep_inode()
         if self._conditions != ALWAYS:
             entry = self.directory if self._depth == len(names) else self.replaced
             etag, self._predicates = await _observe(bucket, self.key, entry)
-            if etag and self.is_marker and await _is_implied(bucket, names, self.directory):
-                etag = None  # it is about to be pruned
             self._conditions.check(etag)
         return self
+
+    async def _can_keep_inode(self) -> bool:
+        """Return False for links, whose other names keep their bytes, and for a protected name."""
+        old, above, caller = self.replaced, self.directory, self.core.caller
+        if not (self.may_keep_inode and old and stat.S_ISREG(old.mode) and old.nlink == 1):
+            return False
+        if above.flags or (above.mode & stat.S_ISVTX and caller.uid not in (above.uid, old.uid)):
+            return False
+        if above.acls and above.uid != caller.uid:
+            await self.need_writable()
+        return _may_write(caller, above) and _may_write(caller, old)
 
     async def _top(self) -> Attr:
         if self._is_part and not await self.bucket.directory():
@@ -160,7 +179,7 @@ class Target:
     def mode(self) -> int:
         """The permission bits of the new file."""
         if self.replaced and stat.S_ISREG(self.replaced.mode):
-            return self.replaced.mode & 0o777 | 0o600
+            return 0o600 if self.replaced.acls else self.replaced.mode & 0o777 | 0o600
         return 0o666 if self.directory.acls & HAS_DEFAULT_ACL else 0o666 & ~self.bucket.umask
 
     async def commit(
@@ -171,7 +190,7 @@ class Target:
         after: Sequence[InnerOp] = (),
         needs: tuple[Predicate, ...] = (),
     ) -> int:
-        """Make the object visible, and return its mtime.
+        """Make the object visible, and return its time.
 
         Args:
             make: creates the file; None for the object `dir/`.
@@ -182,55 +201,116 @@ class Target:
         """
         core, deadline_s = self.core, self.bucket.options.deadline_s
         for _ in range(TRIES):
-            op, when = Atomic((*self._ops(make, properties), *after)), needs + self._predicates
             try:
+                first, unchanged = await directories.clear(self.bucket, self._hidden)
+                last, same = await self._inherited()
+                op = Atomic((*first, *self._ops(make, properties), *last, *after))
+                when = needs + self._predicates + unchanged + same
                 if carried is None:
                     result = await change(self.bucket.core, self.bucket.options, op, when)
                 else:
+                    # A stage that is only copied must be dropped afterwards.
+                    used = [carried] * all(type(one) is not Copy for one in op.ops)
                     result = checked(
-                        await propose_uploads(
-                            core, carried.session, op, [carried], when, deadline_s
-                        )
+                        await propose_uploads(core, carried.session, op, used, when, deadline_s)
                     )
-            except _RACES as error:
+            except (PermissionDenied, NotPermitted, NotSupported) as error:
+                if self._is_only_a_directory(properties):
+                    return self.directory.ctime_ns
+                if self._hidden:
+                    raise self._conflict(
+                        len(self._names), f"a directory: {error.message}"
+                    ) from None
+                if not self.keeps_inode:
+                    raise
+                self.may_keep_inode = False
+            except (*_RACES, CrossesShard) as error:
                 if isinstance(error, PredicateFailed) and error.predicate in range(len(needs)):
                     raise
-                await self.plan()
+                if isinstance(error, AlreadyExists | CrossesShard):
+                    await self._refuse_other_shard()
             else:
                 values = expect(result.value, AtomicDone).values
                 made = (one.attr for one in values if isinstance(one, Published) and one.attr)
-                return next(made, self.directory).mtime_ns
+                return next(made, self.directory).ctime_ns
+            await self.plan()
         raise objects.contended(self.key)
+
+    def _is_only_a_directory(self, properties: Properties) -> bool:
+        """Return whether this is `dir/` without user metadata, and the directory exists."""
+        has_metadata = any(name.startswith("x-amz-meta-") for name in properties.headers)
+        return self._depth == len(self._names) and not has_metadata and self._conditions == ALWAYS
+
+    async def _refuse_other_shard(self) -> None:
+        """Raise AccessDenied if the first missing name is a directory outside the scopes."""
+        bucket, names = self.bucket, self._names[: self._depth + 1]
+        with suppress(*MISSING):
+            entry = (await bucket.ask(Lookup(bucket.at(names[:-1]), names[-1]), AttrReply)).attr
+            if entry.view != self.directory.view and not await bucket.stat(names):
+                path = b"/".join(names).decode()
+                raise S3Error("AccessDenied", f"{path!r} is on a shard outside the token's scopes")
+
+    async def _inherited(self) -> tuple[list[InnerOp], tuple[Predicate, ...]]:
+        """Return what passes the old file's rights to a new inode, and a predicate for them."""
+        bucket, names = self.bucket, self._names
+        if self.replaced is None or self.keeps_inode or self._is_part:
+            return [], ()
+        old: Attr | None = self.replaced
+        if stat.S_ISLNK(self.replaced.mode):
+            try:
+                old = await bucket.stat(names)
+            except PermissionDenied:  # the rights of its target are unknown
+                return [SetAttr(bucket.at(names), mode=0o600)], ()
+        if old is None or not stat.S_ISREG(old.mode):
+            return [], ()
+        same = VersionIs(bucket.at(names, follow=False), self.replaced.version)
+        return await rights.inherited(bucket, names, old), (same,)
 
     def _ops(self, make: Make | None, properties: Properties) -> list[InnerOp]:
         at, names, ops = self.bucket.at, self._names, list[InnerOp]()
         above, caller = self.directory, self.core.caller
         setgid = above.mode & stat.S_ISGID
         mode = above.mode if above.acls & HAS_DEFAULT_ACL else 0o777 & ~self.bucket.umask | setgid
-        rights = _rights(caller.uid, above.gid if setgid else caller.gid, mode)
+        first = first_rights(caller.uid, above.gid if setgid else caller.gid, mode)
         for depth in range(self._depth, len(names) - (not self.is_marker)):
             ops.append(Mkdir(at(names[:depth]), names[depth], 0o777, self.bucket.umask))
-            ops.append(SetXattr(at(names[: depth + 1]), IMPLICIT, rights))
+            ops.append(SetXattr(at(names[: depth + 1]), IMPLICIT, first))
         if make is not None:
-            if self.replaced:  # a new inode, so that hard links and link targets keep their bytes
+            if self.replaced and not self.keeps_inode:
                 ops.append(Unlink(at(names[:-1]), names[-1]))
             # A part has its checksum in its ETag, where a listing finds it.
             etag = " ".join((properties.etag, *properties.checksum * self._is_part))
             ops += make(at(names[:-1]), names[-1], self.mode), SetEtag(at(names), etag)
-            if self.directory.mode & stat.S_ISGID and self.directory.gid in self.core.caller.groups:
+            if setgid and above.gid in caller.groups and not self.keeps_inode:
                 ops.append(SetAttr(at(names), gid=self.directory.gid))  # a stage inherits no group
-        if make is None or not (self._is_part or properties == Properties(properties.etag)):
+        may_have_others = make is None or self.keeps_inode or Copy in map(type, ops)
+        if not self._is_part and (may_have_others or properties != Properties(properties.etag)):
             ops.append(SetXattr(at(names), PROPERTIES, msgspec.json.encode(properties)))
         return ops
 
 
-async def _refuse_links_above(bucket: Bucket, names: Components) -> None:
-    """Give each file one key for changes. A move between two would delete its only copy."""
+def _may_write(caller: Caller, attr: Attr) -> bool:
+    """Return whether the mode allows writing. With an ACL, only the node can decide."""
+    if attr.uid == caller.uid:
+        return bool(attr.mode & stat.S_IWUSR)
+    is_member = attr.gid in (caller.gid, *caller.groups)
+    return bool(attr.acls or attr.mode & (stat.S_IWGRP if is_member else stat.S_IWOTH))
+
+
+async def _way_to(bucket: Bucket, names: Components) -> list[Attr]:
+    """Return the existing directories above a path, and refuse links among them.
+
+    So each file has one key for changes. A move between two would delete its only copy.
+    """
+    way = []
     for depth in range(1, len(names)):
         attr = await bucket.stat(names[:depth], follow=False)
         if attr and stat.S_ISLNK(attr.mode):
             path = b"/".join(names[:depth]).decode()
             raise S3Error("InvalidRequest", f"keys below the symbolic link {path!r} are read-only")
+        if attr and stat.S_ISDIR(attr.mode):
+            way.append(attr)
+    return way
 
 
 async def _observe(
@@ -242,7 +322,7 @@ async def _observe(
         return None, ()  # creating the name fails if it is taken
     same = VersionIs(bucket.at(names, follow=key.endswith("/")), entry.version)
     if key.endswith("/"):
-        return EMPTY_ETAG if await objects.marker_at(bucket, names) else None, (same,)
+        return EMPTY_ETAG if await objects.is_marker(bucket, names, entry) else None, (same,)
     file = entry if entry.etag else await objects.file_at(bucket, names)
     if file is None:
         return None, (same,)
@@ -255,72 +335,23 @@ async def _observe(
 
 
 async def delete(bucket: Bucket, key: str, conditions: Conditions = ALWAYS) -> None:
-    """Delete a key if it exists. Call `prune` afterwards."""
+    """Delete a key if it exists."""
     names, is_marker = names_of(key), key.endswith("/")
     for _ in range(TRIES):
         entry = await bucket.stat(names, follow=False) if names else None
         if entry is None or stat.S_ISDIR(entry.mode) != is_marker:
             await bucket.need()
             return
-        await _refuse_links_above(bucket, names)
+        way = [*await _way_to(bucket, names), entry]
+        if len(way) < len(names):
+            continue
         when: tuple[Predicate, ...] = ()
         if is_marker or conditions != ALWAYS:
             etag, when = await _observe(bucket, key, entry)
             if etag is None:
                 return
             conditions.check(etag)
-        op: InnerOp = (Rmdir if is_marker else Unlink)(bucket.at(names[:-1]), names[-1])
-        if entry.children:
-            op = RemoveXattr(bucket.at(names), PROPERTIES)
         with suppress(*_RACES):
-            await change(bucket.core, bucket.options, op, when)
+            await directories.remove(bucket, names, way, when)
             return
     raise objects.contended(key)
-
-
-async def prune(bucket: Bucket, names: Components) -> None:
-    """Remove a directory and its ancestors, as far as they are empty and only implied by keys."""
-    for depth in range(len(names), 0, -1):
-        at = bucket.at(names[:depth], follow=False)
-        try:
-            attr = (await bucket.ask(Access(at, os.R_OK), AttrReply)).attr
-            if attr.children or not await _is_implied(bucket, names[:depth], attr):
-                return
-            parent = await bucket.stat(names[: depth - 1])
-            if parent and parent.view != attr.view:  # it has become a workspace
-                return
-            # The predicate protects an object `dir/` that is put meanwhile.
-            op = Rmdir(bucket.at(names[: depth - 1]), names[depth - 1])
-            await change(bucket.core, bucket.options, op, (VersionIs(at, attr.version),))
-        except _RACES:
-            continue
-        except (PermissionError, CrossesShard):
-            return
-
-
-def _rights(uid: int, gid: int, mode: int) -> bytes:
-    """Return the value of IMPLICIT."""
-    return b"%d:%d:%o" % (uid, gid, stat.S_IMODE(mode))
-
-
-async def _is_implied(bucket: Bucket, names: Components, attr: Attr) -> bool:
-    """Return whether a PUT has created a directory, and nobody has set anything on it."""
-
-    def get(path: Components, name: bytes) -> Awaitable[BytesReply]:
-        return bucket.ask(GetXattr(bucket.at(path), name), BytesReply)
-
-    at = bucket.at(names, follow=False)
-    try:
-        found = (await bucket.ask(ListXattr(at), NamesReply)).names
-        if [name for name in found if name.startswith(b"user.")] != [IMPLICIT]:
-            return False
-        for bit, name in _ACLS.items():
-            if attr.acls & bit and await get(names, name) != await get(names[:-1], name):
-                return False
-        quota = await bucket.ask(GetQuota(at), QuotaReply)
-        is_same = await get(names, IMPLICIT) == BytesReply(_rights(attr.uid, attr.gid, attr.mode))
-    except NoAttribute:
-        return False
-    except MISSING:
-        return True
-    return is_same and not (quota.entries_max or quota.size_bytes_max)

@@ -19,6 +19,7 @@ from nokv.types.commands import (
     StageSwap,
 )
 from nokv.types.copies import Copy, CopyMode
+from nokv.types.values import At
 
 BATCH_BYTES: Final = 256 * 1024 * 1024
 """Bytes that one command copies, so that it does not hold up its shard."""
@@ -33,7 +34,7 @@ async def copy(target: Target, source: Range, properties: Properties) -> int:
         with suppress(CopyTooLarge):
             return await target.commit(
                 lambda at, name, mode: Copy(
-                    origin.where, at, name, CopyMode.CREATE, mode, origin.version
+                    origin.where, at, name, CopyMode(target.keeps_inode), mode, origin.version
                 ),
                 properties,
                 needs=origin.unchanged,
@@ -63,10 +64,13 @@ async def join(
             root,
             BATCH_BYTES,
         )
-        return await target.commit(
-            lambda at, name, _: StageSwap(root.view, root.inode, at, name, StageMode.CREATE),
-            properties,
-            stage,
-            after,
-            needs,
-        )
+
+        def make(at: At, name: bytes, mode: int) -> InnerOp:
+            if target.keeps_inode:
+                return Copy(root, at, name, CopyMode.REPLACE, mode)
+            return StageSwap(root.view, root.inode, at, name, StageMode.CREATE)
+
+        with suppress(CopyTooLarge):
+            return await target.commit(make, properties, stage, after, needs)
+        target.may_keep_inode = False
+        return await (await target.plan()).commit(make, properties, stage, after, needs)

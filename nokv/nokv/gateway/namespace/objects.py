@@ -7,9 +7,10 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Annotated, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv.client.inner import Components, OpenBody, on_shard, open_body
 from nokv.errors import (
@@ -20,15 +21,13 @@ from nokv.errors import (
     Stale,
 )
 from nokv.gateway.namespace.buckets import MISSING, Bucket, names_of
+from nokv.gateway.namespace.times import modified_ns
 from nokv.gateway.protocol.checksums import SIZES, Checksum
 from nokv.gateway.protocol.errors import S3Error
 from nokv.types.reads import BodyMap, BodyMapReply, BytesReply, GetXattr
+from nokv.types.s3 import HIDDEN, PROPERTIES, Label
 from nokv.types.values import At, Attr
 
-PROPERTIES: Final = b"user.s3.properties"
-"""The extended attribute with `Properties`. On a directory, it is the object `dir/`."""
-IMPLICIT: Final = b"user.s3.implicit"
-"""The extended attribute of a directory that ends with its last key."""
 EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()
 TRIES: Final = 32
 """Attempts of an operation while others change its key."""
@@ -40,17 +39,12 @@ STORED_HEADER: Final = re.compile(
 _NO_FILE: Final = (*MISSING, IsADirectory, InvalidArgument, NotSupported)
 _ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 _TEXT: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
-_Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Properties(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The properties of an object that a file lacks. They count only while it has this ETag."""
+class Properties(Label, frozen=True):
+    """The properties of an object that a file lacks."""
 
-    etag: str
-    headers: dict[str, str] = {}
     checksum: Checksum = Checksum()
-    parts: tuple[tuple[_Count, _Count], ...] = ()
-    """The size and the number of each run of equal parts."""
     receipt: str = ""
     """The multipart upload that made it."""
 
@@ -60,6 +54,7 @@ class Object(NamedTuple):
 
     attr: Attr
     properties: Properties
+    modified_ns: int
     body: OpenBody | None = None
 
 
@@ -81,14 +76,13 @@ def contended(key: str) -> S3Error:
     return S3Error("SlowDown", f"others keep changing {key!r}: try again")
 
 
-async def properties_of(bucket: Bucket, at: At, etag: str) -> Properties | None:
-    """Return the stored properties, if they are valid. Any user of a mount can write them."""
+async def properties_of(bucket: Bucket, at: At) -> Properties | None:
+    """Return the stored properties, if they are well-formed. Any user of a mount can write them."""
     with suppress(NoAttribute, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         reply = await bucket.ask(GetXattr(at, PROPERTIES, bucket.version), BytesReply)
         found = msgspec.json.decode(reply.data, type=Properties)
         if (
-            found.etag == etag
-            and all(map(STORED_HEADER.fullmatch, found.headers))
+            all(map(STORED_HEADER.fullmatch, found.headers))
             and all(map(_TEXT.fullmatch, (*found.headers.values(), found.checksum.value)))
             and found.checksum.algorithm in ("", *SIZES)
         ):
@@ -99,42 +93,56 @@ async def properties_of(bucket: Bucket, at: At, etag: str) -> Properties | None:
 async def file_at(bucket: Bucket, names: Components) -> Attr | None:
     """Return the attributes of a regular file, or None. The token must be allowed to read it."""
     try:
-        return (
-            await bucket.ask(BodyMap(bucket.at(names), 0, 0, bucket.version), BodyMapReply)
-        ).attr
+        return await _readable(bucket, bucket.at(names))
     except _NO_FILE:
         return None
 
 
-async def marker_at(bucket: Bucket, names: Components) -> Object | None:
-    """Return the object `dir/`, which exists if it was put, or if the directory is empty."""
+async def _readable(bucket: Bucket, at: At) -> Attr:
+    return (await bucket.ask(BodyMap(at, 0, 0, bucket.version), BodyMapReply)).attr
+
+
+async def is_marker(bucket: Bucket, names: Components, directory: Attr) -> bool:
+    """Return whether `dir/` is an object: it was put, or the directory is empty and not hidden."""
+    with suppress(*MISSING):
+        marks = await bucket.xattr_names(names)
+        return PROPERTIES in marks or not (directory.children or HIDDEN in marks)
+    return False
+
+
+async def _marker_at(bucket: Bucket, names: Components) -> Object | None:
     attr = await bucket.directory(names)
     if attr is not None:
         with suppress(*MISSING):
-            stored = await properties_of(bucket, bucket.at(names), EMPTY_ETAG)
-            if stored or not attr.children:
-                return Object(attr, stored or Properties(EMPTY_ETAG))
+            stored = await properties_of(bucket, bucket.at(names))
+            if stored or (not attr.children and await is_marker(bucket, names, attr)):
+                stored = replace(stored or Properties(""), etag=EMPTY_ETAG)
+                return Object(attr, stored, await modified_ns(bucket, attr))
     return None
 
 
 async def find(bucket: Bucket, key: str, *, with_body: bool = False) -> Object | None:
     """Return the object with a key, or None. The caller closes its body."""
-    names = names_of(key)
+    names, link_ns = names_of(key), 0
     if not names or key.endswith("/"):
-        return await marker_at(bucket, names) if names else None
+        return await _marker_at(bucket, names) if names else None
     for _ in range(TRIES):
         body = found = None
+        at = bucket.at(names, follow=bool(link_ns))
         try:
             if with_body:
-                opening = partial(open_body, options=bucket.options, at=bucket.at(names))
-                body = await on_shard(bucket.core, bucket.options, bucket.at(names), opening)
-            attr = body.attr if body else await file_at(bucket, names)
-            if attr is not None:
-                etag = etag_of(attr)
-                stored = await properties_of(bucket, handle(attr), etag) if attr.etag else None
-                found = Object(attr, stored or Properties(etag), body)
+                opening = partial(open_body, options=bucket.options, at=at)
+                body = await on_shard(bucket.core, bucket.options, at, opening)
+            attr = body.attr if body else await _readable(bucket, at)
+            time_ns = max(link_ns, await modified_ns(bucket, attr))
+            found = Object(attr, await _properties_of_file(bucket, attr), time_ns, body)
         except Stale:  # it was replaced between the two reads
             continue
+        except InvalidArgument:
+            entry = None if link_ns else await bucket.stat(names, follow=False)
+            if entry:  # perhaps a link, whose own time counts too
+                link_ns = await modified_ns(bucket, entry)
+                continue
         except _NO_FILE:
             pass
         finally:
@@ -142,6 +150,17 @@ async def find(bucket: Bucket, key: str, *, with_body: bool = False) -> Object |
                 body.close()
         return found
     raise contended(key)
+
+
+async def _properties_of_file(bucket: Bucket, attr: Attr) -> Properties:
+    """Return the properties of a generation. Raises Stale if they have been replaced."""
+    etag = etag_of(attr)
+    stored = await properties_of(bucket, handle(attr)) if attr.etag else None
+    if stored and stored.etag == etag:
+        return stored
+    if stored and (await _readable(bucket, handle(attr))).generation != attr.generation:
+        raise Stale("the file has a newer generation")
+    return Properties(etag)
 
 
 async def need(bucket: Bucket, key: str, *, with_body: bool = False) -> Object:

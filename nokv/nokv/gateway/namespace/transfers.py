@@ -16,8 +16,9 @@ from nokv.gateway.protocol.errors import S3Error
 from nokv.gateway.protocol.payload import SMALL_BYTES, Contents
 from nokv.objects.interface import Data
 from nokv.objects.memory_budget import ByteBudget
-from nokv.types.commands import PublishMode
+from nokv.types.commands import InnerOp, PublishMode
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
+from nokv.types.values import At
 
 UPLOAD_BYTES: Final = 16 * BLOCK_BYTES
 """Blocks on their way to the store. A slow client's unfinished block does not count."""
@@ -65,7 +66,7 @@ class Transfers:
             async for block in contents.blocks():
                 if block:
                     raise S3Error("InvalidRequest", "a key that ends in '/' cannot have contents")
-            properties = Properties(contents.etag, headers, contents.checksum)
+            properties = Properties(contents.etag, headers, (), contents.checksum)
             return properties, await target.commit(None, properties)
         is_small = contents.size <= SMALL_BYTES
         if not is_small:
@@ -74,12 +75,15 @@ class Transfers:
             async with self.turn(target.bucket.core, contents.size):
                 source = await contents.whole() if is_small else contents.blocks()
                 await upload.upload(source, sha256=is_small, progress=self._count)
-            properties = Properties(contents.etag, headers, contents.checksum)
-            return properties, await target.commit(
-                lambda at, name, mode: upload.op(at, name, PublishMode.CREATE, file_mode=mode),
-                properties,
-                upload,
-            )
+            properties = Properties(contents.etag, headers, (), contents.checksum)
+
+            def make(at: At, name: bytes, mode: int) -> InnerOp:
+                how = PublishMode.REPLACE if target.keeps_inode else PublishMode.CREATE
+                return upload.op(at, name, how, file_mode=mode)
+
+            if not is_small and target.keeps_inode:  # it may have got a hard link meanwhile
+                await target.plan()
+            return properties, await target.commit(make, properties, upload)
 
     def _count(self, n_bytes: int) -> None:
         self.received_bytes += n_bytes

@@ -90,7 +90,7 @@ class Upload(NamedTuple):
         runs = tuple((size, len(list(same))) for size, same in groupby(p.attr.size for p in parts))
         etag = etag_of_parts([one.etag for one in parts])
         properties = Properties(
-            etag, self.record.headers, checksum, runs if len(runs) <= RUNS_MAX else (), self.id
+            etag, self.record.headers, runs if len(runs) <= RUNS_MAX else (), checksum, self.id
         )
         after, needs = [self._removal()], (Exists(at(())),)
         try:

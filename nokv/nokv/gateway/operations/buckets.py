@@ -7,14 +7,21 @@ from contextlib import suppress
 from typing import Final
 
 from nokv.client.inner import change, join
-from nokv.errors import AlreadyExists, NotEmpty, NotFound, PermissionDenied
-from nokv.gateway.namespace import uploads
+from nokv.errors import (
+    AlreadyExists,
+    NotEmpty,
+    NotFound,
+    NotPermitted,
+    PermissionDenied,
+    PredicateFailed,
+)
+from nokv.gateway.namespace import directories, uploads
 from nokv.gateway.namespace.buckets import MISSING, NAME
 from nokv.gateway.operations.call import Call, owner
 from nokv.gateway.protocol.documents import element, timestamp
 from nokv.gateway.protocol.errors import S3Error, not_implemented
 from nokv.gateway.protocol.messages import Response, xml
-from nokv.types.commands import Rmdir
+from nokv.types.commands import Atomic, Rmdir
 from nokv.types.values import At, FileType
 
 REGION: Final = "us-east-1"
@@ -86,13 +93,21 @@ async def create_bucket(call: Call) -> Response:
 async def delete_bucket(call: Call) -> Response:
     """Answer DeleteBucket. It also aborts the token's uploads to it."""
     bucket = await call.bucket()
-    await bucket.need()
+    top = await bucket.need()
     if bucket.name in call.buckets.aliases:
         raise S3Error("AccessDenied", f"{bucket.name!r} is an alias, which the operator has set")
     op = Rmdir(At(path=call.buckets.root), bucket.name.encode())
     try:
-        await change(bucket.core, bucket.options, op)
-    except NotEmpty:
+        try:
+            await change(bucket.core, bucket.options, op)
+        except NotEmpty:  # so the token may remove it
+            tree = await directories.hidden_tree(bucket, (), top) or ()
+            try:
+                first, when = await directories.clear(bucket, tree[:-1])
+                await change(bucket.core, bucket.options, Atomic((*first, op)), when)
+            except NotPermitted as error:
+                raise S3Error("BucketNotEmpty", error.message) from None
+    except (NotEmpty, PredicateFailed):
         raise S3Error("BucketNotEmpty", f"the bucket {bucket.name!r} is not empty") from None
     except MISSING:
         await bucket.need()

@@ -61,14 +61,14 @@ async def _page(
     page, time_of, owner_of = found[:limit], cache(timestamp), cache(owner)
     rows = [
         f"<{tag}><Key>{escaped(encode(key))}</Key>{extra}"
-        f"<LastModified>{time_of(attr.mtime_ns // 10**9 * 10**9)}</LastModified>"
+        f"<LastModified>{time_of(modified_ns // 10**9 * 10**9)}</LastModified>"
         f"<ETag>&quot;{EMPTY_ETAG if key[-1] == '/' else etag_of(attr)}&quot;</ETag>"
         f"<Size>{attr.size}</Size>{owner_of(attr.uid) if with_owner else ''}"
         f"<StorageClass>STANDARD</StorageClass></{tag}>"
-        for key, attr in page
+        for key, attr, modified_ns, _ in page
         if attr is not None
     ]
-    rows += (element("CommonPrefixes", Prefix=encode(key)) for key, attr in page if attr is None)
+    rows += (element("CommonPrefixes", Prefix=encode(one.key)) for one in page if one.attr is None)
     head = fields(
         Name=call.request.bucket,
         Prefix=encode(prefix),

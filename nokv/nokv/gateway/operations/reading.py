@@ -44,7 +44,7 @@ async def get_object_tagging(call: Call) -> Response:
 
 def is_modified(found: Object, headers: Mapping[str, str], prefix: str = "") -> bool:
     """Evaluate the conditions of a read, as in RFC 9110. Raises PreconditionFailed."""
-    etag, changed_s = found.properties.etag, found.attr.mtime_ns // 10**9
+    etag, changed_s = found.properties.etag, found.modified_ns // 10**9
     match, none_match = headers.get(f"{prefix}if-match"), headers.get(f"{prefix}if-none-match")
     Conditions(match).check(etag)
     until_s = seconds_of(headers.get(f"{prefix}if-unmodified-since", ""))
@@ -59,7 +59,7 @@ def is_modified(found: Object, headers: Mapping[str, str], prefix: str = "") -> 
 def _describe(call: Call, found: Object) -> tuple[Response, int, int]:
     """Return the response without its body, and the range to send."""
     request, properties, size = call.request, found.properties, found.attr.size
-    etag, date = f'"{properties.etag}"', formatdate(found.attr.mtime_ns // 10**9, usegmt=True)
+    etag, date = f'"{properties.etag}"', formatdate(found.modified_ns // 10**9, usegmt=True)
     headers = {"etag": etag, "last-modified": date}
     if not is_modified(found, request.headers):
         return Response(304, headers), 0, 0

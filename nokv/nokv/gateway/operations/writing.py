@@ -8,7 +8,6 @@ from xml.etree.ElementTree import Element
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import NokvError
 from nokv.gateway.namespace import changes
-from nokv.gateway.namespace.buckets import names_of
 from nokv.gateway.operations.call import Call, check_version
 from nokv.gateway.protocol.documents import element
 from nokv.gateway.protocol.errors import S3Error, not_implemented, translated
@@ -30,7 +29,6 @@ async def delete_object(call: Call) -> Response:
     """Answer DeleteObject."""
     bucket, key = await call.bucket(), call.request.key
     await changes.delete(bucket, key, call.conditions)
-    await changes.prune(bucket, names_of(key)[:-1])
     return Response(204)
 
 
@@ -61,6 +59,4 @@ async def delete_objects(call: Call) -> Response:
     for one in sorted(keys, key=keys.__getitem__, reverse=True):  # directories after their contents
         if keys[one][-1] == "/":
             await delete(one)
-    parents = list({names_of(key)[:-1] for key in keys.values()})
-    await in_parallel(parents, lambda names: changes.prune(bucket, names), PARALLEL)
     return xml("DeleteResult", *rows.values())
