@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from contextlib import closing, suppress
 from typing import Final
 
-from nokv.client.inner import join
+from nokv.client.inner import join, verified_etag
 from nokv.errors import NoAttribute, NotSupported, Stale
 from nokv.mounts import PATH_XATTR, REFRESH_XATTR
-from nokv.types.commands import RemoveXattr, SetXattr
+from nokv.types.commands import GenerationIs, RemoveXattr, SetEtag, SetXattr
 from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
+from nokv.types.s3 import PROPERTIES
 from nokv.types.values import ACCESS_LIST
 from nokv_fuse.kernel.callers import groups_in
 from nokv_fuse.live.context import Context
@@ -96,6 +98,21 @@ class Xattrs(Context):
         """Set an extended attribute, or an ACL."""
         found = self.nodes.get(node)
         await self._change_xattr(who, found, SetXattr(found.at, name, value, flags))
+        if name == PROPERTIES:
+            with suppress(OSError):  # the attribute is set, which is all that the program asked
+                await self._restore_etag(who, found, value)
+
+    async def _restore_etag(self, who: Who, node: Node, properties: bytes) -> None:
+        """Make S3 metadata count again after `cp -a` or `mv` has copied it with the bytes."""
+        if (file := self.table.files.get(node.id)) is not None:
+            await file.publish()
+        await self.permissions.check(who, node, os.R_OK)
+        with closing(await self.requests.body(node.at)) as body:
+            etag = "" if body.attr.etag else await verified_etag(body, properties)
+        if etag:
+            same = (GenerationIs(node.at, body.attr.generation),)
+            done = await self.permissions.change(who, SetEtag(node.at, etag), node, predicates=same)
+            self.cache.xattrs_changed(node, done.version)
 
     async def removexattr(self, who: Who, node: int, name: bytes) -> None:
         """Remove an extended attribute, or an ACL."""

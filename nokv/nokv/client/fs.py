@@ -27,6 +27,8 @@ from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.cluster.shipping import BackupStatus, backup_status
 from nokv.client.cluster.status import ShardStatus, status_of
 from nokv.client.copying import copy_file, move_between_views
+from nokv.client.copying.ranges import Origin
+from nokv.client.copying.s3_labels import label_copy
 from nokv.client.entries import file_type
 from nokv.client.fields import FIELDS, decode_fields, encode_fields
 from nokv.client.files import local_tree, segmented_upload
@@ -633,7 +635,14 @@ class AsyncClient(ReadHandle):
             mode = await copy_file.mode_of_copy(
                 self._core, self._options, body.attr, split_file(target)[0]
             )
-            return await self.write_bytes(target, data, mode=mode, if_absent=not replace)
+            made = await self.write_bytes(target, data, mode=mode, if_absent=not replace)
+        if body.attr.etag:
+            origin, copy = (
+                Origin(*await past.locate(source), body.attr),
+                At(path=components(target)),
+            )
+            await label_copy(self._core, self._options, origin, copy, made.generation)
+        return made
 
     async def copy_range(
         self,

@@ -28,6 +28,7 @@ from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
+from nokv.client.cluster.token_renewal import continue_token, token_left_s
 from nokv.client.connect import Connecting, find_cluster
 from nokv.wire.codec import checked, expect
 
@@ -53,6 +54,7 @@ from nokv.client.files.read_many import File, Group, group, plan, read_group
 from nokv.client.buckets.copy_into_volume import Copier
 from nokv.client.copying.copy_file import copy_unchanged
 from nokv.client.copying.ranges import Origin, Range, join_ranges
+from nokv.client.copying.s3_labels import verified_etag
 from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move
 from nokv.client.files.compaction import TRIES, compact_range, compact_later
 from nokv.client.files.range_packing import pack

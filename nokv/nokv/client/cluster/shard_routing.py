@@ -24,6 +24,7 @@ from nokv.errors import (
     NokvError,
     NotFound,
     NotReady,
+    Stale,
     TooManyLinks,
     Unavailable,
 )
@@ -59,7 +60,7 @@ from nokv.types.shards import (
     shard_of,
 )
 from nokv.types.trash import RestoreTrash
-from nokv.types.values import At, Caller, text_of
+from nokv.types.values import At, Caller, ScopeKind, text_of
 from nokv.types.views import Accept, Rollback
 from nokv.wire.codec import expect
 from nokv.wire.rpc import Query
@@ -319,6 +320,10 @@ class Shards:
             except NokvError as error:
                 if not core.shard:
                     raise
+                if isinstance(error, Stale) and _lacks_scopes(core):  # even its root is unknown
+                    path = text_of(b"/".join((b"", *next(iter(places), At()).path))) or "."
+                    hint = f"the token has no scope on shard {core.shard}"
+                    raise NotFound("{}: no such file or directory", path, hint=hint) from None
                 raise self.with_full_paths(core.shard, error) from error.__cause__
         raise _lost()
 
@@ -502,6 +507,15 @@ def _common(places: _Places) -> int:
         hint = "a change and its predicates must lie in one; to copy data: nokv cp -r"
         raise CrossesShard(message, hint=hint)
     return numbers.pop() if numbers else 0
+
+
+def _lacks_scopes(core: Core) -> bool:
+    """Return whether the client has a token without a workspace on this shard."""
+    grant = core.caller.grant
+    return grant is not None and not any(
+        one.kind != ScopeKind.SNAPSHOT and shard_of(one.number) == core.shard
+        for one in grant.scopes
+    )
 
 
 def _lost() -> TooManyLinks:

@@ -53,6 +53,20 @@ async def greeted(
         await made.close()
 
 
+async def token_left_s(router: Router, timeout_s: float) -> float | None:
+    """Return how long a client's token lasts from now on; None if it never expires."""
+    async with greeted(router, router.credential, timeout_s) as new:
+        if not new.token_end_ns:
+            return None
+        return max(0, new.token_end_ns - (await new.leader_status(timeout_s)).cluster_ns) / 1e9
+
+
+async def continue_token(router: Router, first: str, last: str, rng: random.Random) -> None:
+    """Make a router's token an heir of `first`. Raises Forbidden and InvalidArgument."""
+    op = ContinueToken(hash_secret(first), hash_secret(last))
+    checked(await propose_until(router, proposal(op).commands[0], ASK_S, rng))
+
+
 class Renewal:
     """Watches the token of a client. `file` is None if the token was given directly."""
 
@@ -115,9 +129,8 @@ class Renewal:
             is_shorter = (new.token_end_ns or math.inf) < (router.token_end_ns or math.inf)
             if is_shorter and router.caller is not None and not self._credential.is_refused:
                 return False
-            op = ContinueToken(hash_secret(self._first), hash_secret(self._last))
             try:
-                checked(await propose_until(new, proposal(op).commands[0], ASK_S, self._rng))
+                await continue_token(new, self._first, self._last, self._rng)
             except Forbidden:
                 if file.is_used:
                     raise

@@ -15,6 +15,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.copying.ranges import Origin, Range, join_ranges
+from nokv.client.copying.s3_labels import label_ops
 from nokv.client.entries import copied_mode, is_same
 from nokv.client.files.stage import staged
 from nokv.client.files.umask import umask_in
@@ -194,6 +195,9 @@ class AtomicCopy(NamedTuple):
             root = stage.root
             await self._fill(session, root)
             swap = StageSwap(root.view, root.inode, copy.parent, copy.name, int(mode))
+            if labels := await label_ops(self.core, self.options, self.origin, root):
+                op = Atomic(tuple(labels))
+                checked(await propose_uploads(self.core, session, op, (), (), deadline_s))
             op = Atomic((*self.before, swap, *self.after))
             return checked(
                 await propose_uploads(self.core, session, op, [stage], self.predicates, deadline_s)
