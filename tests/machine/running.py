@@ -40,9 +40,9 @@ FOCUS = {
     " truncate copy copy_range lease_uploads link unlink rename mkdir remove_tree trash"
     " restore_trash snapshot_create clone rollback workspace_create workspace_convert"
     " remove_view_with_trash stage_begin stage_swap chmod body_map find_foreign",
-    "etags": "mark set_etag publish_create publish_replace publish_patch publish_append publish_packed"
+    "etags": "set_etag publish_create publish_replace publish_patch publish_append publish_packed"
     " compact clear_range truncate copy copy_range import_files lease_uploads clone"
-    " snapshot_create rollback diff get_attr",
+    " snapshot_create rollback diff get_attr mark",
     "prefixes": "mark prune mkdir chmod set_list set_quota clone snapshot_create rollback",
     "lists": "mkdir create set_list chmod chown access get_attr",
     "shards": "place displace mkdir rename exchange remove_tree clone trash get_attr access",

@@ -10,13 +10,15 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from nokv.client import AsyncClient
+from nokv.client.inner import continue_token, token_left_s
 from nokv.concurrency.tasks import retrieve_error
-from nokv.errors import NokvError
+from nokv.errors import Forbidden, InvalidArgument, NokvError, TokenRefused
 from nokv.gateway.credentials import Credentials
 from nokv.gateway.namespace.buckets import Buckets
 from nokv.gateway.namespace.transfers import Transfers
@@ -26,10 +28,11 @@ from nokv.gateway.operations.routes import route_of
 from nokv.gateway.protocol.documents import DECLARATION
 from nokv.gateway.protocol.errors import S3Error, translated
 from nokv.gateway.protocol.messages import STALL_S, Receive, Request, Response, xml
-from nokv.gateway.protocol.signatures import verify
+from nokv.gateway.protocol.signatures import Signature, verify
 from nokv.monitoring.exposition import Exposition, Histogram
 from nokv.serving.token_clients import Connect, TokenClients
 from nokv.types.tokens import SECRET_PREFIX
+from nokv.wire.secret import both
 
 log = logging.getLogger("nokv.gateway")
 
@@ -59,6 +62,11 @@ class Gateway:
         self._errors = Counter[str]()
 
     async def _client(self, token: str) -> AsyncClient:
+        """Connect with a token, or with `both` to act as the token that it continues."""
+        heir, _, first = token.partition(" ")
+        if first:
+            async with self.clients.using(heir) as own:
+                await continue_token(own.core.router, first, first, own.core.rng)
         fs = await self._connect(token)
         fs.core.storage.upload_budget = self._transfers.upload_budget
         return fs
@@ -79,9 +87,9 @@ class Gateway:
                 else:
                     signature = verify(request, self._credentials.secret_of, time.time())
                     name = (route := route_of(request)).name
-                    token = self._credentials.token_of(signature.access_key)
-                    fs = await held.enter_async_context(self.clients.using(token))
-                    work = route.run(Call(request, signature, fs, self._buckets, self._transfers))
+                    call = await self._call(request, signature, held)
+                    await call.check_owner("x-amz-expected-bucket-owner", request.bucket)
+                    work = route.run(call)
                     if route.is_slow:
                         work = self._patiently(asyncio.create_task(work), request, request_id)
                     response = await work
@@ -104,15 +112,35 @@ class Gateway:
                     await response.rest.aclose()
         self._durations[name].observe(time.monotonic() - begun_s)
 
+    async def _call(self, request: Request, signature: Signature, held: AsyncExitStack) -> Call:
+        """Find a request's client. For an upload, it acts as the token that has created it."""
+        token = first = self._credentials.token_of(signature.access_key)
+        if "uploadId" in request.query:
+            maker, request.query["uploadId"] = self._credentials.unsealed(request.query["uploadId"])
+            first = maker or token
+        try:
+            fs = await held.enter_async_context(self.clients.using(both(first, token).decode()))
+        except (Forbidden, InvalidArgument) as error:
+            if first == token or isinstance(error, TokenRefused):
+                raise
+            message = "the upload belongs to a token with other rights, or to one that has ended"
+            raise S3Error("NoSuchUpload", message) from None
+        seal = partial(self._credentials.sealed, first)
+        return Call(request, signature, fs, self._buckets, self._transfers, seal)
+
     async def _issue(self, request: Request) -> Response:
         """Return the S3 credentials for a token that the cluster accepts."""
         bearer = _BEARER.fullmatch(request.headers.get("authorization", ""))
         if bearer is None:
             raise S3Error("AccessDenied", "send an access token: Authorization: Bearer ...")
-        await self.clients.client(bearer[1])
+        core = (await self.clients.client(bearer[1])).core
+        left_s = await token_left_s(core.router, core.options.deadline_s)
         key = self._credentials.access_key_of(bearer[1])
         secret = self._credentials.secret_of(key)
         found = {"Version": 1, "AccessKeyId": key, "SecretAccessKey": secret, "Region": REGION}
+        if left_s is not None:
+            end = time.gmtime(time.time() + left_s)
+            found["Expiration"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", end)
         headers = {"content-type": "application/json", "cache-control": "no-store"}
         return Response(200, headers, msgspec.json.encode(found))
 

@@ -38,6 +38,18 @@ class Credentials:
         """Return the secret of an access key. Raises InvalidAccessKeyId."""
         return hmac.digest(self.token_of(access_key).encode(), self._key, "sha256").hex()[:40]
 
+    def sealed(self, token: str, upload: str) -> str:
+        """Return the id of an upload for clients. It has the token, but is no access key."""
+        return f"{upload}.{self._cipher.encrypt(token.encode(), [upload.encode()]).hex()}"
+
+    def unsealed(self, upload_id: str) -> tuple[str, str]:
+        """Return the arguments of `sealed`. The token is empty if the id lacks a valid seal."""
+        upload, _, seal = upload_id.partition(".")
+        try:
+            return self._cipher.decrypt(bytes.fromhex(seal), [upload.encode()]).decode(), upload
+        except (ValueError, InvalidTag):
+            return "", upload
+
     def _decrypt(self, access_key: str) -> str:
         try:
             sealed = base64.b32decode(access_key + "=" * (-len(access_key) % 8))

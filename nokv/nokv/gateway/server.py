@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Final
@@ -27,8 +27,8 @@ SHUTDOWN_S: Final = 25
 class _Gathering:
     """Wraps a transport, so that the head of a response and a small body share a packet."""
 
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport, self._held = transport, b""
+    def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
+        self._transport, self._held, self._close = transport, b"", close
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes | memoryview) -> None:
@@ -42,7 +42,7 @@ class _Gathering:
 
     def close(self) -> None:
         self._flush()
-        self._transport.close()
+        self._close()
 
     def _flush(self) -> None:
         held, self._held = self._held, b""
@@ -54,9 +54,12 @@ class Connection(asgi.IdleLimit, HttpToolsProtocol):
     """A connection with the parser httptools, which is faster than h11 but has no limits."""
 
     _unparsed_bytes = 0
+    _is_in_body = _is_lingering = False
 
     def data_received(self, data: bytes) -> None:
         """Parse bytes. End the connection if headers or waiting requests pile up."""
+        if self._is_lingering:
+            return
         self._unparsed_bytes += len(data)
         super().data_received(data)
         if self._unparsed_bytes > 2 * HEAD_BYTES_MAX or len(self.pipeline) > PIPELINED_MAX:
@@ -67,7 +70,22 @@ class Connection(asgi.IdleLimit, HttpToolsProtocol):
         self._unparsed_bytes = 0
         self.scope["transport"] = self.transport  # type: ignore[typeddict-unknown-key]
         super().on_headers_complete()
-        self.cycle.transport = _Gathering(self.transport)
+        self.cycle.transport = _Gathering(self.transport, self._close)
+        self._is_in_body = True
+
+    def on_message_complete(self) -> None:
+        """End the body of a request."""
+        self._is_in_body = False
+        super().on_message_complete()
+
+    def _close(self) -> None:
+        """Close after a response. Unread bytes would cause a reset, which destroys the response."""
+        if self.transport.is_closing() or not (self._is_in_body and self.cycle.response_complete):
+            self.transport.close()
+            return
+        self._is_lingering = True  # until the client closes, or `IdleLimit` ends it
+        if self.transport.can_write_eof():
+            self.transport.write_eof()
 
     def on_body(self, body: bytes) -> None:
         """Pass on a part of a body."""

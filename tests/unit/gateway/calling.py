@@ -94,6 +94,12 @@ class S3:
         body = b"".join(one.get("body", b"") for one in sent)
         return Answer(sent[0]["status"], headers, body, scope["transport"].abort.called)
 
+    def with_token(self, token):
+        """Return another client of the same gateway."""
+        other = S3(self.running, token.secret)
+        other.gateway = self.gateway
+        return other
+
     async def keys_of(self, bucket="/b", **query):
         return (await self("GET", bucket, **query)).texts("Contents", "Key")
 

@@ -131,7 +131,7 @@ async def test_a_host_can_name_the_bucket(s3, fs):
 async def test_other_features_are_refused_and_change_nothing(s3, fs):
     await s3("PUT", "/b/a", b"kept")
     before = await fs.stat("/b/a")
-    for name in ("tagging", "acl", "policy", "renameObject", "partNumber", "unheard-of"):
+    for name in ("retention", "acl", "policy", "renameObject", "partNumber", "unheard-of"):
         for request in ("PUT /b/a", "DELETE /b/a", "POST /b/a", "PUT /b", "DELETE /b"):
             assert (await s3(*request.split(), **{name: ""})).code == "NotImplemented"
     for name in ("server-side-encryption", "acl", "write-offset-bytes", "object-lock-mode"):

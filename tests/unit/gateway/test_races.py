@@ -148,6 +148,7 @@ async def test_two_requests_act_like_one_after_the_other(s3, fs, case):
 @pytest.mark.parametrize("name", ["conditions_are_only_read"])
 @in_world
 async def test_the_search_finds_missing_predicates(s3, fs, monkeypatch, name):
+    del name
     for predicate in ("VersionIs", "GenerationIs"):
         monkeypatch.setattr(changes, predicate, lambda at, _: Exists(at))
     with pytest.raises(AssertionError):

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 from nokv.client import AsyncClient
 from nokv.client.inner import Components, Core, Options, ask, join
 from nokv.errors import (
+    CrossesShard,
     NotADirectory,
     NotFound,
     PermissionDenied,
@@ -62,6 +63,10 @@ class Bucket(NamedTuple):
             return (await self.ask(read, AttrReply)).attr
         except MISSING:
             return None
+        except CrossesShard:
+            if self.version:  # a snapshot lacks the directories on other shards
+                return None
+            raise
 
     async def xattr_names(self, names: Components) -> tuple[bytes, ...]:
         """Return the names of a path's extended attributes. This needs no read permission."""

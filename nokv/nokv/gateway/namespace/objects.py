@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from nokv.client.inner import Components, OpenBody, on_shard, open_body
 from nokv.errors import (
+    CrossesShard,
     InvalidArgument,
     IsADirectory,
     NoAttribute,
@@ -36,7 +37,8 @@ STORED_HEADER: Final = re.compile(
     r"|x-amz-meta-[a-z0-9!#$%&'*+.^_`|~-]*"
 )
 
-_NO_FILE: Final = (*MISSING, IsADirectory, InvalidArgument, NotSupported)
+_NO_FILE: Final = (*MISSING, IsADirectory, InvalidArgument, NotSupported, CrossesShard)
+"""A snapshot lacks the directories on other shards."""
 _ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 _TEXT: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 

@@ -33,6 +33,15 @@ class Call(NamedTuple):
     fs: AsyncClient
     buckets: Buckets
     transfers: Transfers
+    sealed: Callable[[str], str]
+    """Returns the id by which clients know an upload."""
+
+    async def check_owner(self, header: str, bucket: str) -> None:
+        """Raise AccessDenied if a header names another uid than that of a bucket's directory."""
+        if bucket and (expected := self.request.headers.get(header)):
+            attr = await (await self.buckets.find(self.fs, bucket)).directory()
+            if attr and expected.zfill(12) != f"{attr.uid:012}":
+                raise S3Error("AccessDenied", f"{bucket!r} belongs to {attr.uid}, unlike {header}")
 
     async def bucket(self) -> Bucket:
         """Return the bucket of the request. A snapshot refuses requests that change something."""

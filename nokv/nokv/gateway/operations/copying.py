@@ -70,6 +70,7 @@ async def _source(call: Call) -> tuple[Bucket, str]:
     if not key:
         raise S3Error("InvalidArgument", f"{SOURCE} must be BUCKET/KEY")
     await call.document()
+    await call.check_owner("x-amz-source-expected-bucket-owner", name)
     source, target = await call.buckets.find(call.fs, name), await call.bucket()
     if source.name != target.name and not source.version:  # a move would delete the only copy
         here = await target.stat(names_of(call.request.key), follow=False)

@@ -50,7 +50,10 @@ async def create_multipart_upload(call: Call) -> Response:
     await target.need_writable()
     made = await uploads.create(target, call.stored_headers(), algorithm, kind)
     response = xml(
-        "InitiateMultipartUploadResult", Bucket=request.bucket, Key=request.key, UploadId=made
+        "InitiateMultipartUploadResult",
+        Bucket=request.bucket,
+        Key=request.key,
+        UploadId=call.sealed(made),
     )
     if algorithm:
         response.headers |= {f"{HEADER}algorithm": algorithm.upper(), f"{HEADER}type": kind}
@@ -168,7 +171,7 @@ async def list_parts(call: Call) -> Response:
         *rows,
         Bucket=request.bucket,
         Key=request.key,
-        UploadId=upload.id,
+        UploadId=call.sealed(upload.id),
         StorageClass="STANDARD",
         ChecksumAlgorithm=upload.record.algorithm.upper() or None,
         ChecksumType=upload.record.checksum_kind or None,
@@ -194,11 +197,11 @@ async def list_multipart_uploads(call: Call) -> Response:
             common = key[: key.index(delimiter, len(prefix))] + delimiter
             rows[common, ""] = element("CommonPrefixes", Prefix=encode(common))
         else:
-            rows[key, one.id] = element(
+            rows[key, call.sealed(one.id)] = element(
                 "Upload",
                 _users(call),
                 Key=encode(key),
-                UploadId=one.id,
+                UploadId=call.sealed(one.id),
                 StorageClass="STANDARD",
                 Initiated=timestamp(uploads.begun_ns(one.id)),
                 ChecksumAlgorithm=one.record.algorithm.upper() or None,

@@ -12,9 +12,8 @@ from nokv.gateway.namespace import objects
 from nokv.gateway.namespace.changes import Conditions, matches
 from nokv.gateway.namespace.objects import Object
 from nokv.gateway.operations.call import Call
-from nokv.gateway.protocol.documents import element
 from nokv.gateway.protocol.errors import S3Error
-from nokv.gateway.protocol.messages import Response, as_header, seconds_of, xml
+from nokv.gateway.protocol.messages import Response, as_header, seconds_of
 
 
 async def head_object(call: Call) -> Response:
@@ -34,12 +33,6 @@ async def get_object(call: Call) -> Response:
     response.rest = call.transfers.read(found.body, start, end)
     response.body = await anext(response.rest, b"")  # an early error still gets its status
     return response
-
-
-async def get_object_tagging(call: Call) -> Response:
-    """Answer GetObjectTagging, which the AWS CLI sends before a large copy. No object has tags."""
-    await objects.need(await call.bucket(), call.request.key)
-    return xml("Tagging", element("TagSet"))
 
 
 def is_modified(found: Object, headers: Mapping[str, str], prefix: str = "") -> bool:

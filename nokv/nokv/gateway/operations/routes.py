@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple
 
-from nokv.gateway.operations import buckets, copying, listings, multipart, reading, writing
+from nokv.gateway.operations import buckets, copying, details, listings, multipart, reading, writing
 from nokv.gateway.operations.call import Call, check_version
 from nokv.gateway.protocol.checksums import SIZES
 from nokv.gateway.protocol.errors import not_implemented
@@ -53,7 +53,11 @@ ROUTES: Final = {
     "POST /bucket?delete": Route(writing.delete_objects),
     "GET /key": Route(reading.get_object, _READ),
     "HEAD /key": Route(reading.head_object, _READ),
-    "GET /key?tagging": Route(reading.get_object_tagging, "versionId"),
+    "GET /key?tagging": Route(details.get_object_tagging, "versionId"),
+    "PUT /key?tagging": Route(details.put_object_tagging, "versionId"),
+    "DELETE /key?tagging": Route(details.delete_object_tagging, "versionId"),
+    "GET /key?acl": Route(details.get_object_acl, "versionId"),
+    "GET /key?attributes": Route(details.get_object_attributes, "versionId"),
     "PUT /key": Route(writing.put_object),
     "COPY /key": Route(copying.copy_object, is_slow=True),
     "DELETE /key": Route(writing.delete_object, "versionId"),
@@ -70,6 +74,7 @@ _HEADERS: Final = re.compile(
     r"x-amz-(date|content-sha256|decoded-content-length|trailer|te|user-agent|api-version"
     r"|security-token|request-payer|optional-object-attributes|bypass-governance-retention"
     r"|meta-.*|.*-directive|mp-object-size|sdk-.*"
+    r"|(source-)?expected-bucket-owner|object-attributes|max-parts|part-number-marker"
     rf"|checksum-(mode|type|algorithm|{'|'.join(SIZES)})"
     r"|copy-source(-range|-if-(none-)?match|-if-(un)?modified-since)?)"
 )

@@ -9,6 +9,7 @@ from nokv import errors
 _STATUS: Final = {
     "AccessDenied": 403,
     "InvalidAccessKeyId": 403,
+    "InvalidObjectState": 403,
     "QuotaExceeded": 403,
     "RequestTimeTooSkewed": 403,
     "SignatureDoesNotMatch": 403,
@@ -35,6 +36,13 @@ _CODES: Final[dict[type, str]] = {
     errors.Forbidden: "AccessDenied",
     errors.PermissionDenied: "AccessDenied",
     errors.NotPermitted: "AccessDenied",
+    errors.VersionNotPinned: "AccessDenied",  # a link leads out of a snapshot
+    errors.ImportedObjectChanged: "InvalidObjectState",
+    errors.ObjectUnreadable: "InvalidObjectState",
+    errors.FileTooLarge: "EntityTooLarge",
+    errors.LinkLimit: "InvalidRequest",
+    errors.ResultTooLarge: "InvalidRequest",
+    errors.TooLarge: "InvalidRequest",
     errors.QuotaExceeded: "QuotaExceeded",
     errors.SnapshotGone: "NoSuchBucket",
     errors.InvalidArgument: "InvalidArgument",

@@ -161,7 +161,10 @@ def _version_4(
         canonical = "\n".join((request.method, path, *lines)).encode("latin-1", "replace")
         if signature.check(given["Signature"], "", sha256(canonical).hexdigest()):
             return signature
-    raise _mismatch("the request")
+    if missing := [name for name in names if name not in headers]:
+        message = f"signed headers did not arrive: {', '.join(missing)}; a proxy may drop them"
+        raise S3Error("SignatureDoesNotMatch", message)
+    raise _mismatch("the request", f", and that it was signed for the Host {headers['host']!r}")
 
 
 def _version_2(request: Request, secret_of: SecretOf, now_s: float) -> Signature:
@@ -202,5 +205,7 @@ def _seconds(date: str) -> int | None:
     return None
 
 
-def _mismatch(what: str) -> S3Error:
-    return S3Error("SignatureDoesNotMatch", f"the signature of {what} is wrong: check the secret")
+def _mismatch(what: str, more: str = "") -> S3Error:
+    return S3Error(
+        "SignatureDoesNotMatch", f"the signature of {what} is wrong: check the secret{more}"
+    )
