@@ -53,7 +53,7 @@ def test_versitygw(site):
             site.fs.remove_tree(f"/s3/{bucket}")
         for private in site.fs.glob("/.nokv/token-*/s3-*"):
             site.fs.remove_tree(private)
-    judge("versitygw", results, 159, log, site.folder)
+    judge("versitygw", results, 163, log, site.folder)
 
 
 @pytest.mark.skipif("S3_TESTS" not in os.environ, reason="S3_TESTS names no checkout of s3-tests")

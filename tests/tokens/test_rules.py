@@ -39,6 +39,7 @@ from nokv.types.reads import (
     ScanDir,
 )
 from nokv.types.runs import BeginWork, EndWork, GetWork
+from nokv.types.s3 import Prune, Removal
 from nokv.types.sources import Import, ImportedFile
 from nokv.types.tokens import NAMED_OBJECT, FindScopes, ForgetNamed, ListNamed
 from nokv.types.trash import EmptyTrash, Trash
@@ -135,6 +136,12 @@ def test_an_undo_leaves_the_base_of_a_clone_outside() -> None:
     p.do(snapshot(p, "team/me/d", "seen"))
     assert not p.do(c.Merge("seen", "", (), (), DAY_NS, undoes=done.merge)).moved_base
     assert p.twins.ask(GetWork(p.world.at("team/theirs"))).is_merged
+
+
+def test_a_token_prunes_only_in_a_write_scope() -> None:
+    p = Program(0)
+    with refused(errors.PermissionDenied):
+        p.do(Prune(p.world.at("data"), Removal.NEVER))
 
 
 def test_a_token_records_work_only_in_a_write_scope() -> None:

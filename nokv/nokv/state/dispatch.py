@@ -9,7 +9,7 @@ from nokv.errors import InvalidArgument
 from nokv.state import arguments
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
-from nokv.state.ops import backup, encryption, maintenance, session, set_lock, tokens
+from nokv.state.ops import backup, encryption, maintenance, prune, session, set_lock, tokens
 from nokv.state.ops.attributes import set_attr, set_quota
 from nokv.state.ops.contents import (
     clear_range,
@@ -25,7 +25,7 @@ from nokv.state.ops.contents import (
 from nokv.state.ops.delegations import read_delegations, write_back
 from nokv.state.ops.gc import repack, retention
 from nokv.state.ops.merging import merge, merge_steps
-from nokv.state.ops.names import create, move_to_trash, place_on_shard, prune, remove, rename
+from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
