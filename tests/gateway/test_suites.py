@@ -87,4 +87,4 @@ def test_ceph(site):
     command = venv / "bin/pytest", "-rA", "--tb=no", "-p", "no:cacheprovider", *files
     output = site.run(*command, check=False, S3TEST_CONF=file.name, COLUMNS="300")
     results = re.findall(r"(?m)^(PASS|FAIL|ERROR)\w* \S*::test_(\w+)", output)
-    judge("ceph", results, 235, output, site.folder)
+    judge("ceph", results, 239, output, site.folder)
