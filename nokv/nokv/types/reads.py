@@ -8,8 +8,7 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
-from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, since
-from nokv.types.formats import FOREIGN_FORMAT, S3_FORMAT, since
+from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, S3_FORMAT, since
 from nokv.types.gc import (
     EndedPinsReply,
     GetPendingDrops,
