@@ -197,11 +197,15 @@ def test_a_copy_whose_log_is_ahead_of_its_objects_has_a_complete_moment(laptops)
     old.write("/a", "/far/a")
     mirrored = old.objects("blocks/**/*")
     old.write("/far/late", "/b")
+    old("backup", "create", "--name", "late")
     old.main("down", "--dir", old.path)
     for one in {*old.objects("blocks/*/0001*/**/*")} - {*mirrored}:
         one.unlink()
     shutil.rmtree(old.store / "streams/switches")
     newest.store = complete.store = old.store.rename(old.store.with_name("copy"))
+    for source in ("late", "bucket:latest"):
+        verify = "backup", "verify", source, "--store", f"local:{newest.store}"
+        assert "/far/late" in newest.main(*verify, fails=True).out
     assert "/far/late" in newest.restore(fails=True).err
     assert newest.read("/b") == BODY
     complete.restore("--until", "complete")

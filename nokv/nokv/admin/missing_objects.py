@@ -43,6 +43,8 @@ DIRTY_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size limit for the scratch store's open transaction."""
 MISSING_MAX: Final = 100_000
 """The most missing objects of a shard that are returned."""
+REWRITE_NS: Final = 600 * 10**9
+"""A file that is empty for longer does not count as being written again."""
 NAME: Final = struct.Struct(">QQIHH")
 """Session, upload, chunk, block and piece."""
 _USER: Final = struct.Struct(">QQQ")
@@ -85,14 +87,25 @@ async def fsck(
 
 
 async def incomplete_since(
-    state: KV, store: ObjectStore, volume: str, scratch: Path, shard: int
+    state: KV,
+    store: ObjectStore,
+    volume: str,
+    scratch: Path,
+    shard: int,
+    time_of: Callable[[int], int],
 ) -> int:
-    """Return a version from which on each state lacks an object, as far as this one shows that."""
+    """Return a version from which on each state lacks an object, as far as this one shows that.
+
+    A program empties a file before it writes it again, so the lack of the new bytes begins there.
+    """
     found, _ = await _lacking(partial(_collect_holds, state), store, volume, scratch, shard)
     since = NEWEST
-    for death, born, _ in sorted((_USER.unpack(key[NAME.size :]) for key in found), reverse=True):
+    for death, born, emptied in sorted(
+        (_USER.unpack(key[NAME.size :]) for key in found), reverse=True
+    ):
         if death >= since:
-            since = min(since, born)
+            is_rewrite = emptied and time_of(born) - time_of(emptied) < REWRITE_NS
+            since = min(since, emptied if is_rewrite else born)
     return since
 
 
@@ -132,21 +145,26 @@ def _drops(state: KV) -> Iterator[tuple[Drop, bool]]:
 def _collect_holds(state: KV, named: LmdbKV) -> int:
     """Add all held objects to the scratch store, with the versions that need them."""
 
-    def add(holds: Iterable[Hold], death: int) -> None:
+    def add(holds: list[Hold], death: int, inode: bytes = b"") -> None:
+        first, emptied = min((born for _, born in holds), default=0), 0
+        if inode:
+            before = named.scan(Family.HISTORY, inode, inode + keys.pack(first + 1), reverse=True)
+            emptied = next((int.from_bytes(key[-8:]) for key, _ in before), 0)
         for obj, born in holds:
-            _add(named, [obj], _USER.pack(death, born, 0))
+            _add(named, [obj], _USER.pack(death, born, emptied * (born == first)))
 
     for drop, pinned in _drops(state):
         if drop.history:
-            add(zip(drop.objects, drop.births, strict=True), NEWEST if pinned else drop.death)
-        elif drop.body and not pinned:
+            add([*zip(drop.objects, drop.births, strict=True)], NEWEST if pinned else drop.death)
+        elif drop.body:
             body = _BODY.pack(drop.view, drop.inode, drop.body)
-            named.write(Family.DROP, [(body, keys.pack(drop.death))])
+            named.write(Family.DROP, [(body, keys.pack(NEWEST if pinned else drop.death))])
+            named.write(Family.HISTORY, [(_BODY.pack(drop.view, drop.inode, drop.death), b"")])
             settle(named)
     for key, value in state.scan(Family.CHUNK, b"", b"\xff" * 33):
         if not is_whiteout(value):
             death = named.get(Family.DROP, key[: _BODY.size]) or keys.pack(NEWEST)
-            add(holds_of(decode_chunk(body_of(value)), 0), int.from_bytes(death))
+            add(holds_of(decode_chunk(body_of(value)), 0), int.from_bytes(death), key[:16])
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,7 @@ from nokv.admin.restore import Choices, Restored, check_allowed, restore
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.lost_clusters import unadopted
 from nokv.backup.manage import fetch, find
+from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import LATEST, Stream, choose, is_stream, worked_in
 from nokv.errors import BackupGone, ObjectStoreError, UsageError
 from nokv.objects.interface import ObjectStore
@@ -22,7 +24,7 @@ from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import check_volume
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import MemberAddress, NodeFile, make_directory
-from nokv.types.streams import NEWEST
+from nokv.types.streams import CLOCKS_APART_NS, NEWEST
 from nokv.types.values import Volume
 
 FETCHED_FILE: Final = "backup.fetched"
@@ -35,7 +37,9 @@ def location_of(store: Location) -> str:
 
 
 def check_moment(source: str, until_ns: int) -> None:
-    """Raise UsageError for a moment of an ordinary backup."""
+    """Raise UsageError for a moment in the future, or of an ordinary backup."""
+    if until_ns != NEWEST and until_ns > time.time_ns() + CLOCKS_APART_NS:
+        raise UsageError(f"{moment_text(until_ns)} is in the future", hint="check its day and zone")
     if until_ns != NEWEST and not is_stream(source):
         message = f"backup {source} has only one moment"
         raise UsageError(message, hint=f"leave out --until, or use {LATEST}")

@@ -32,10 +32,11 @@ from nokv.admin import init
 from nokv.admin.fsck import trees_of
 from nokv.admin.missing_objects import MISSING_MAX, Missing, fsck
 from nokv.admin.offline_state import in_session, placed_paths, reap, sources_in, with_paths
-from nokv.admin.verify_stream import (
+from nokv.admin.verify import (
     complete_moment,
     describe_behind,
     describe_complete,
+    describe_end,
     exact_moment,
 )
 from nokv.backup.format import (
@@ -325,8 +326,8 @@ async def _replay(
         raise BackupGone("the continuous backup was turned off during the restore")
     await replay.catch_up()
     reached = tuple(replay.reached.values())
-    spared = [text for text in replay.damaged.values() if all(text not in r.lost for r in reached)]
-    notes = [f"{text}; other objects replace it" for text in spared]
+    notes = [f"{text}; this restore does not need it" for text in replay.replaced]
+    notes += describe_end(choices.until_ns, until_ns, replay.end_ns)
     lineage = [*(who for who, _ in ancestors), stream.cluster, cluster]
     notes += [
         f"the restored cluster {one.cluster} has changes that this one lacks: unless it was a"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
@@ -31,6 +32,14 @@ def moment_ns(text: str, now_ns: int) -> int | None:
     A time is local unless it has a zone. Without a day, it is today's.
     """
     text = " ".join(text.split())
+    if text == "now":
+        return now_ns
+    if re.fullmatch(r"@\d{1,10}", text):
+        return int(text[1:]) * 10**9
+    if words := re.fullmatch(r"\w{3} (\w{3} \d+) (.+) (\d{4})", text):  # the output of `date`
+        with suppress(ValueError):
+            day = datetime.strptime(f"{words[1]} {words[3]} Z", "%b %d %Y %z").date()
+            text = f"{day} {words[2]}"
     if re.fullmatch(f"(?:{_AGE})+(?:ago)?", text):
         parts = [duration_ns(n + (u if u == "ms" else u[0])) for n, u in re.findall(_AGE, text)]
         return None if None in parts else now_ns - sum(filter(None, parts))

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.simulation.whole.cluster import SETTINGS, Cluster
 from tests.simulation.whole.loop import Loop
 
-from nokv.admin.verify_stream import verify
+from nokv.admin.verify import verify
 from nokv.backup.streams.catalog import LATEST, choose
 from nokv.backup.streams.layout import list_stream
 from nokv.client.cluster.shipping import flush, read_switch

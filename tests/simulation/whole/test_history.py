@@ -140,6 +140,8 @@ async def the_complete_moment_is_just_before_the_first_object_that_a_mirror_lack
     shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 3.0
     await set_keep(scene.fs.core, 3600 * S)
     for turn in range(20):
+        if turn:
+            await scene.fs.truncate("/a", 0)
         await scene.fs.write_bytes("/a", BODY + b"x" * turn)
         await asyncio.sleep(1)
     await flush(scene.fs.core)

@@ -135,6 +135,17 @@ class Replay:
                 self._check(self.reached[shard])
         self.reached = {n: self.reached[n] for n in (0, *numbers) if n in self.reached}
 
+    @property
+    def end_ns(self) -> int:
+        """The time of the newest entry in the bucket."""
+        return max(end.wall_ns for one in self._listed.values() if (end := one.furthest()))
+
+    @property
+    def replaced(self) -> list[str]:
+        """The damage that does not affect the states."""
+        lost = "".join(one.lost for one in self.reached.values())
+        return [text for text in self.damaged.values() if text not in lost]
+
     def behind(self) -> list[Reached]:
         """Return the shards that lack a copy whose source another shard may have removed."""
         found = {}

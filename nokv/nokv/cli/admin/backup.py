@@ -80,7 +80,9 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     add_node(listing)
     add_flag(listing, "--json", "print one JSON object per line")
     listing.set_defaults(run=_run_list)
-    verify = add_action(actions, "verify", "read a whole backup and verify its checksums")
+    verify = add_action(
+        actions, "verify", "verify the checksums of a backup, and look for its objects"
+    )
     _add_source(verify)
     add_until(verify)
     add_cluster(verify)
@@ -195,6 +197,7 @@ def _fields(manifest: Manifest) -> dict[str, Any]:
 
 
 def _run_list(options: argparse.Namespace) -> int:
+    _check_endpoint(options)
     return asyncio.run(_list_stored(options)) if options.store else with_client(_list)(options)
 
 
@@ -326,6 +329,13 @@ def _file_of(text: str) -> Path | None:
     return Path(os.path.expanduser(text.removeprefix("file:"))).absolute()  # noqa: PTH111 - never raises
 
 
+def _check_endpoint(options: argparse.Namespace) -> None:
+    if not options.store and (options.endpoint or options.region):
+        raise UsageError(
+            "--endpoint and --region need --store", hint="add --store s3://bucket/prefix"
+        )
+
+
 def _store_named(options: argparse.Namespace) -> Store:
     return parse_store(options.store, options.endpoint, options.region)
 
@@ -382,12 +392,13 @@ def _verify(options: argparse.Namespace) -> int:
     from nokv.admin.named_backups import check_moment
     from nokv.backup.streams.catalog import is_stream
 
+    _check_endpoint(options)
     check_moment(options.source, options.until)
     return asyncio.run((_replayed if is_stream(options.source) else _verified)(options))
 
 
 async def _replayed(options: argparse.Namespace) -> int:
-    from nokv.admin.verify_stream import describe_behind, describe_complete, verify
+    from nokv.admin.verify import describe_behind, describe_complete, describe_end, verify
     from nokv.backup.streams.catalog import choose, restorable
 
     store = await _store_of(options)
@@ -408,7 +419,9 @@ async def _replayed(options: argparse.Namespace) -> int:
     finally:
         await store.close()
     for text in found.damaged:
-        output.warn(text, "other objects replace it")
+        output.warn(text, "a restore of this moment does not need it")
+    for text in describe_end(options.until, found.until_ns, found.end_ns):
+        output.warn(text)
     if found.missing or found.behind:
         for text in (*map(describe_behind, found.behind), describe_complete(found.complete_ns)):
             output.warn(text)
@@ -436,8 +449,10 @@ def _missing_fields(missing: Iterable[Missing], volume: str) -> list[dict[str, A
 
 
 async def _verified(options: argparse.Namespace) -> int:
+    from nokv.admin.verify import missing_in
     from nokv.backup.manage import verify_stream
 
+    missing, has_store = [], options.store or _file_of(options.source) is None
     with tempfile.TemporaryDirectory() as scratch, output.status():
         try:
             path = await _fetched(options, Path(scratch))
@@ -448,16 +463,26 @@ async def _verified(options: argparse.Namespace) -> int:
             return EXIT_FAILED
         except FileNotFoundError as error:
             raise BackupGone(f"{options.source}: {error.strerror}") from error
+        if has_store:
+            store = await _store_of(options)
+            try:
+                missing = await missing_in(store, path, Path(scratch))
+            finally:
+                await store.close()
     if options.json:
         fields = {"name": head.name, "backup": head.backup, "cluster": head.cluster}
         counts = {"version": head.version, "shards": len(head.images), "records": records}
         more = {"created_ns": head.created_ns, "uncovered_sources": _urls(sources)}
-        output.line({**fields, **counts, **more})
-        return 0
+        lacks = {"missing": _missing_fields(missing, head.volume.volume)} if missing else {}
+        output.line({**fields, **counts, **more, **lacks})
+        return EXIT_FAILED if missing else 0
+    if missing:
+        print_replayed((), missing, head.volume.volume, NEWEST)
+        return EXIT_FAILED
     shards = f"{len(head.images)} shards, " if head.shards else ""
     print(f"{head.name} is complete: {shards}version {head.version}, {records} records")
-    text = "this checks its metadata, not whether the cluster still keeps it and its objects"
-    output.note(text, "see nokv backup list, and nokv fsck")
+    if not has_store:
+        output.note("this checks only its metadata", "to look for its objects too, add --store")
     _note_sources(sources)
     return 0
 
@@ -468,10 +493,7 @@ async def _restore(options: argparse.Namespace) -> int:
     from nokv.server.datadir import MemberAddress
 
     config = load(options.config, {})
-    if not options.store and (options.endpoint or options.region):
-        raise UsageError(
-            "--endpoint and --region need --store", hint="add --store s3://bucket/prefix"
-        )
+    _check_endpoint(options)
     peer, rpc = options.peer or config.peer.address, options.rpc or config.rpc.address
     with output.status():
         made = await restore_named(

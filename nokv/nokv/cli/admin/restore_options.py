@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from nokv.cli import output
 from nokv.cli.arguments import add_flag
 from nokv.errors import UsageError
-from nokv.types.streams import CLOCKS_APART_NS, COMPLETE, NEWEST
+from nokv.types.streams import COMPLETE, NEWEST
 
 if TYPE_CHECKING:
     from nokv.admin.missing_objects import Missing
@@ -30,16 +30,13 @@ def add_until(parser: argparse.ArgumentParser) -> None:
 
 
 def _moment(text: str) -> int:
-    from nokv.backup.moments import moment_ns, moment_text
+    from nokv.backup.moments import moment_ns
 
     if text.strip().lower() == "complete":
         return COMPLETE
-    found = moment_ns(text, now_ns := time.time_ns())
+    found = moment_ns(text, time.time_ns())
     if found is None or found < 0:
         raise argparse.ArgumentTypeError(f"{text!r} is not a time: write {_FORMS}")
-    if found > now_ns + CLOCKS_APART_NS:
-        message = f"{text!r} is {moment_text(found)}, in the future: check its day and zone"
-        raise argparse.ArgumentTypeError(message)
     return found
 
 

@@ -726,8 +726,8 @@ def _down(options: argparse.Namespace) -> int:
         print(f"removed {'the cluster in ' if rest else ''}{folder.path}{rest}")
         if not folder.owns_store:
             print(
-                f"its objects remain in {_place(store)}: a new cluster needs another place;"
-                " or delete them, if no other cluster uses them"
+                f"its objects remain in {_place(store)}: a new cluster needs another place."
+                " If this one was restored, they also belong to its original"
             )
     return 0 if is_shipped or options.remove else EXIT_FAILED
 

@@ -1,21 +1,26 @@
-"""Verifies a continuous backup, and finds its complete moments, without a trace in the bucket."""
+"""Verifies backups, and finds the complete moments of a stream, without a trace in the bucket."""
 
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from nokv.admin.missing_objects import Missing, fsck, incomplete_since
 from nokv.admin.offline_state import placed_paths, reap, sources_in, with_paths
+from nokv.backup.format import pieces_of, read_head
 from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import Stream
 from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import BackupDamaged, BackupGone, DataDirectoryError
 from nokv.kv.errors import StoreFailed
+from nokv.kv.image import restore_image
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.interface import ObjectStore
+from nokv.objects.volume_marker import check_volume
 from nokv.types.sources import Source
 from nokv.types.streams import COMPLETE, NEWEST
 
@@ -31,6 +36,8 @@ class Verified(NamedTuple):
     behind: list[Reached]
     """As `Replay.behind`."""
     until_ns: int
+    end_ns: int
+    """As `Replay.end_ns`."""
     complete_ns: int | None = None
     """If files are affected, the newest moment that is complete, if there is one."""
 
@@ -39,6 +46,7 @@ async def verify(
     store: ObjectStore, stream: Stream, scratch: Path, until_ns: int = NEWEST
 ) -> Verified:
     """Replay a stream in an empty folder, and look for its objects. Raises as `Replay` does."""
+    await check_volume(store, stream.volume.volume)
     try:
         until_ns = await exact_moment(store, stream, scratch / "moments", until_ns)
         found = await _verify(store, stream, scratch, until_ns)
@@ -61,15 +69,37 @@ async def _verify(store: ObjectStore, stream: Stream, scratch: Path, until_ns: i
     replay = Replay(store, stream, lambda shard: scratch / str(shard), until_ns=until_ns)
     await replay.catch_up()
     with closing(LmdbKV(scratch / "0")) as kv:
-        placed, sources = placed_paths(kv), sources_in(kv)
+        sources = sources_in(kv)
+    missing = await _missing(store, stream.volume.volume, scratch, replay.reached)
+    reached, behind = tuple(replay.reached.values()), replay.behind()
+    return Verified(reached, replay.replaced, missing, sources, behind, until_ns, replay.end_ns)
+
+
+async def missing_in(store: ObjectStore, backup: Path, scratch: Path) -> list[Missing]:
+    """Return the objects that a store lacks for an ordinary backup. It needs an empty folder."""
+    try:
+        with backup.open("rb") as stream:
+            head = read_head(stream)
+            await check_volume(store, head.volume.volume)
+            for image in head.images:
+                restore_image(pieces_of(stream), scratch / str(image.shard))
+        return await _missing(store, head.volume.volume, scratch, (n.shard for n in head.images))
+    except StoreFailed as error:
+        raise DataDirectoryError(str(error), hint="choose another place with TMPDIR") from error
+
+
+async def _missing(
+    store: ObjectStore, volume: str, scratch: Path, shards: Iterable[int]
+) -> list[Missing]:
+    with closing(LmdbKV(scratch / "0")) as kv:
+        placed = placed_paths(kv)
     missing = []
-    for shard in replay.reached:
+    for shard in shards:
         with closing(LmdbKV(scratch / str(shard))) as kv:
             reap(kv)
-            lacking, _ = await fsck(kv, store, stream.volume.volume, scratch / "fsck", shard)
+            lacking, _ = await fsck(kv, store, volume, scratch / "fsck", shard)
             missing += with_paths(kv, lacking, placed)
-    reached, damaged = tuple(replay.reached.values()), [*replay.damaged.values()]
-    return Verified(reached, damaged, missing, sources, replay.behind(), until_ns)
+    return missing
 
 
 async def exact_moment(store: ObjectStore, stream: Stream, scratch: Path, until_ns: int) -> int:
@@ -89,6 +119,7 @@ async def complete_moment(
     It creates and removes the folder `scratch`.
     """
     scratch.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240 - quick
+    limits: dict[int, int] = {}  # the version of each shard that is known to be too new
     try:
         while until_ns >= 0:
             replay = Replay(
@@ -100,10 +131,13 @@ async def complete_moment(
             for shard in (one.shard for one in replay.head.images):
                 with closing(LmdbKV(scratch / str(shard))) as kv:
                     reap(kv)
-                    volume = stream.volume.volume
-                    since = await incomplete_since(kv, store, volume, scratch / "fsck", shard)
-                if since != NEWEST:
-                    ends.append(replay.time_of(shard, since) - 1)
+                    volume, time_of = stream.volume.volume, partial(replay.time_of, shard)
+                    since = await incomplete_since(
+                        kv, store, volume, scratch / "fsck", shard, time_of
+                    )
+                since = limits[shard] = min(since, limits.get(shard, NEWEST))
+                if since <= replay.reached[shard].version:
+                    ends.append(time_of(since) - 1)
             if not ends:
                 return until_ns
             until_ns = min(until_ns - 1, *ends)
@@ -128,3 +162,13 @@ def describe_behind(one: Reached) -> str:
     return (
         f"the log of shard {one.shard} ends before that of another, so moved files may be missing"
     )
+
+
+def describe_end(wanted_ns: int, until_ns: int, end_ns: int) -> list[str]:
+    """Return a warning if a replay has ended earlier than the operator may expect."""
+    end = moment_text(end_ns - end_ns % 10**9)
+    if wanted_ns == COMPLETE and until_ns < end_ns:
+        return [f"this gives up the changes until {end}: without --until, you see what they lack"]
+    if end_ns < until_ns < NEWEST:
+        return [f"the log ends at {end}: the volume was idle since then, or this store is behind"]
+    return []
