@@ -8,7 +8,8 @@ from operator import methodcaller as calling
 from hypothesis import note
 from tests.merging.edits import Edit
 from tests.merging.meeting.expected import below, files, having, put
-from tests.merging.meeting.world import UIDS, World
+from tests.merging.meeting.rights import ACCESS, ACLS, DEFAULT, UIDS, rights_of
+from tests.merging.meeting.world import World
 from tests.merging.trees import is_within, parent
 
 from nokv.client.inner import move as mv
@@ -16,7 +17,7 @@ from nokv.client.inner import move as mv
 KINDS = (
     *("create", "create", "create", "write", "write", "mkdir", "mkdir", "move", "move", "remove"),
     *("remove", "replace", "link", "symlink", "append", "chmod", "chown", "setxattr", "exchange"),
-    *("workspace", "clone", "republish"),
+    *("workspace", "clone", "republish", "setfacl"),
 )
 FILE, DIRECTORY = stat.S_IFREG | 0o664, stat.S_IFDIR | 0o775
 NAMES_MAX = 40
@@ -60,6 +61,13 @@ async def move(world: World, user: str, path: str, place: str) -> None:
         await world.attempt(user, [path, place], lambda fs: mv(fs, path, place), tree)
 
 
+async def set_acl(world: World, user: str, path: str, number: int) -> None:
+    old, value = world.tree[path], pick(ACLS, number)
+    name = DEFAULT if old.is_dir and number % 2 else ACCESS
+    tree = world.expected.changed(having(old, mode=rights_of(old).with_acl(name, value)))
+    await world.attempt(user, [path], calling("setxattr", path, name, value), tree)
+
+
 async def apply(world: World, user: str, top: str, edit: Edit) -> None:
     """Make a change below `top`, if it fits the tree."""
     expected, tree, uid = world.expected, world.tree, UIDS[user]
@@ -67,7 +75,7 @@ async def apply(world: World, user: str, top: str, edit: Edit) -> None:
     match edit.kind:
         case "write" | "append" | "replace" | "link":
             fitting = files_in(world, top)
-        case "chmod" | "chown" | "setxattr":
+        case "chmod" | "chown" | "setxattr" | "setfacl":
             fitting = [path for path in inner if tree[path].kind != stat.S_IFLNK]
         case "move" | "remove" | "exchange":
             fitting = inner
@@ -100,7 +108,10 @@ async def apply(world: World, user: str, top: str, edit: Edit) -> None:
             await attempt(calling("append", path, b"\n"), expected.changed(new))
         case "chmod":
             mode = (0o700, 0o755)[edit.directory % 2]
-            await attempt(calling("chmod", path, mode), expected.changed(having(old, mode=mode)))
+            new = having(old, mode=rights_of(old).with_mode(mode))
+            await attempt(calling("chmod", path, mode), expected.changed(new))
+        case "setfacl":
+            await set_acl(world, user, path, edit.directory)
         case "chown":
             new = having(old, uid=uid)
             await attempt(calling("chown", path, uid), expected.changed(new), "root")
@@ -113,14 +124,15 @@ async def apply(world: World, user: str, top: str, edit: Edit) -> None:
             predicted = expected.made(path, uid, stat.S_IFLNK | 0o777, data)
             await attempt(calling("symlink", data, path), predicted)
         case "workspace":
-            new = expected.new(expected.new_view(), uid, DIRECTORY)
+            new = expected.new(tree[parent(path)], uid, DIRECTORY)._replace(
+                view=expected.new_view()
+            )
             await attempt(lambda fs: fs.workspaces.create(path, 0o775), tree | {path: new})
         case "republish":
-            new = expected.new(tree[parent(path)].view, uid, DIRECTORY)
-            part = {
-                "": new._replace(attributes=old.attributes),
-                edit.name: expected.new(new.view, uid, stat.S_IFREG | 0o644, data),
-            }
+            new = expected.new(tree[parent(path)], uid, DIRECTORY)._replace(
+                attributes=old.attributes
+            )
+            part = {"": new, edit.name: expected.new(new, uid, stat.S_IFREG | 0o644, data)}
             call = calling("publish", path, {edit.name: data}, "replace")
             await attempt(call, put(tree, path, part))
         case "remove":

@@ -10,6 +10,7 @@ import itertools
 import stat
 from typing import NamedTuple
 
+from tests.merging.meeting.rights import rights_of
 from tests.merging.trees import Thing, Tree, is_within, parent, shown, views
 
 Place = tuple[int, int]
@@ -78,11 +79,6 @@ def having(thing: Thing, **attributes: object) -> Thing:
     return thing._replace(attributes=tuple(sorted((dict(thing.attributes) | attributes).items())))
 
 
-def may_read(thing: Thing, uid: int) -> bool:
-    """Return whether a user may read it. All users have the same group."""
-    return uid in (0, attribute(thing, "uid")) or bool(attribute(thing, "mode") & stat.S_IRGRP)
-
-
 def assert_equal(found: dict, wanted: dict, what: str) -> None:
     pairs = {key: (found.get(key), wanted.get(key)) for key in found | wanted}
     lines = [f"{key}: {one}, expected {two}" for key, (one, two) in pairs.items() if one != two]
@@ -134,12 +130,18 @@ class Expected:
         self.views[number] = View(number)._replace(**properties)
         return number
 
-    def new(self, view: int, uid: int, mode: int, data: bytes = b"") -> Thing:
-        attributes = ("mode", stat.S_IMODE(mode)), ("uid", uid)
-        return Thing(view, next(self._numbers), stat.S_IFMT(mode), data, attributes, 0)
+    def new(self, above: Thing, uid: int, mode: int, data: bytes = b"", umask: int = 0) -> Thing:
+        attributes = ("mode", rights_of(above).of_child(mode, umask)), ("uid", uid)
+        return Thing(above.view, next(self._numbers), stat.S_IFMT(mode), data, attributes, 0)
 
-    def made(self, path: str, uid: int, mode: int, data: bytes = b"") -> Tree:
-        return self.tree | {path: self.new(self.tree[parent(path)].view, uid, mode, data)}
+    def made(
+        self, path: str, uid: int, mode: int, data: bytes = b"", *, parents: int = 0, umask: int = 0
+    ) -> Tree:
+        """Create an inode, and its missing ancestors with the mode `parents`."""
+        tree, above = self.tree, parent(path)
+        if above not in tree:
+            tree = self.made(above, uid, stat.S_IFDIR | parents, parents=parents, umask=umask)
+        return put(tree, path, {"": self.new(tree[above], uid, mode, data, umask)})
 
     def changed(self, new: Thing) -> Tree:
         """Change an inode under all its names."""

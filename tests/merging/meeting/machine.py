@@ -1,4 +1,4 @@
-"""Root, two users and a token mix the features of the SDK. A tree in memory predicts each step."""
+"""Root, two users and a token mix the SDK, fsspec and S3. A tree in memory predicts each step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from tests.merging.edits import edits
 from tests.merging.machine import ORIGIN, SEEN, How
-from tests.merging.meeting import editing
+from tests.merging.meeting import editing, settings, through_fsspec, through_s3, twins
 from tests.merging.meeting.editing import directories_in, files_in, free_path, paths_in, pick
 from tests.merging.meeting.expected import (
     Import,
@@ -27,13 +27,13 @@ from tests.merging.meeting.expected import (
     below,
     files,
     having,
-    may_read,
     put,
     usage,
 )
 from tests.merging.meeting.merges import judge
-from tests.merging.meeting.world import GROUP, SCOPE, TOP, UIDS, World
-from tests.merging.trees import Tree, is_within, last, look, parent, shown
+from tests.merging.meeting.rights import GROUP, UIDS, RightsCopier, may_read, rights_of
+from tests.merging.meeting.world import SCOPE, TOP, World
+from tests.merging.trees import Tree, is_within, last, parent, shown
 from tests.merging.watching import temporary_snapshots
 from tests.stores import buckets, exports
 
@@ -65,7 +65,10 @@ LISTING = "user.nokv.import"
 NUMBERS = st.integers(0, 11)
 FLAGS = st.booleans()
 USERS = st.sampled_from(["alice", "bob", "token", "root"])
-EDITS = st.lists(st.tuples(USERS, edits(editing.KINDS)), min_size=1, max_size=3)
+DOORS = {"S3": through_s3, "fsspec": through_fsspec}
+DOOR_NAMES = st.sampled_from(["S3", "S3", "fsspec"])
+KINDS = editing.KINDS + through_s3.KINDS + through_fsspec.KINDS
+EDITS = st.lists(st.tuples(USERS, edits(KINDS)), min_size=1, max_size=3)
 HOWS = st.sampled_from(
     [
         How(is_large=is_large, **{side: ("*",)})
@@ -196,11 +199,17 @@ class Meeting(RuleBasedStateMachine):
     @step(top=NUMBERS, some=EDITS)
     async def edit(self, top: int, some) -> None:
         for user, edit in some:
-            await editing.apply(self.world, user, self._top(top), edit)
+            await self._apply(user, self._top(top), edit)
 
     async def _edit(self, top: str, some) -> None:
         for user, edit in some:
-            await editing.apply(self.world, self._able(user, top), top, edit)
+            await self._apply(self._able(user, top), top, edit)
+
+    async def _apply(self, user: str, top: str, edit) -> None:
+        for door in DOORS.values():
+            if edit.kind in door.KINDS:
+                return await door.Client(self.world, user, top).apply(edit)
+        return await editing.apply(self.world, user, top, edit)
 
     @step(user=USERS, top=NUMBERS, thing=NUMBERS)
     async def move_across(self, user: str, top: int, thing: int) -> None:
@@ -245,6 +254,56 @@ class Meeting(RuleBasedStateMachine):
         ):
             self.trashed.remove(entry)
             SEEN["restore"] += 1
+
+    # ------------------------------------------------------------ the gateway and fsspec
+
+    @step(door=DOOR_NAMES, user=USERS, top=NUMBERS, thing=NUMBERS, acl=NUMBERS, way=NUMBERS)
+    async def save_restricted(
+        self, door: str, user: str, top: int, thing: int, acl: int, way: int
+    ) -> None:
+        client = DOORS[door].Client(self.world, user, self._top(top))
+        if path := pick(files_in(self.world, client.top), thing):
+            await editing.set_acl(self.world, "root", path, acl)
+            await client.put(path, pick(DOORS[door].WAYS, way))
+
+    @step(
+        door=DOOR_NAMES,
+        user=USERS,
+        number=NUMBERS,
+        first=st.sampled_from(["/a", "/", "/p/a", None, None]),
+        setting=st.sampled_from([*settings.KINDS, "ACL"]),
+        then=st.sampled_from(["/b", "/b", "", None]),
+    )
+    async def overwrite(
+        self, door: str, user: str, number: int, first: str | None, setting: str, then: str | None
+    ) -> None:
+        """Empty a directory that has a setting. `first` and `then` end the keys that are put."""
+        world, top = self.world, pick(self.world.buckets, number)
+        client = DOORS[door].Client(world, user, top)
+        path = pick(directories_in(world, top)[1:], number)
+        if first:
+            path = free_path(world, top, number)
+            await through_s3.Client(world, user, top).put(path + first)
+        if path not in world.tree:
+            return
+        if setting == "ACL":
+            await editing.set_acl(world, "root", path, number // 2)
+        else:
+            await world.settings.attach(setting, path)
+        await client.clear(path, is_reversed=number % 3 == 1)
+        if door == "fsspec":
+            await client.move_into(path)
+        elif then is not None:
+            await client.put(path + then)
+
+    @step(
+        first=twins.WORKS,
+        ours=twins.WORKS,
+        theirs=twins.WORKS,
+        setting=st.sampled_from(["", "quota", "schedule"]),
+    )
+    async def merge_twins(self, **arguments) -> None:
+        await twins.compare(self.world, **arguments)
 
     # ------------------------------------------------------------ handles and locks
 
@@ -447,6 +506,8 @@ class Meeting(RuleBasedStateMachine):
         world = self.world
         top = pick([one for one in world.tree if one != TOP and self.expected.is_view(one)], number)
         root, path = At(*world.tree[top][:2]), free_path(world, top, 0)
+        if rights_of(world.tree[top]).default:  # a mount creates such files synchronously
+            return
         way = {
             one: thing for one, thing in world.tree.items() if top.startswith(one) and one != TOP
         }
@@ -509,11 +570,11 @@ class Meeting(RuleBasedStateMachine):
         expected, url = self.expected, self.source.url
         if not await self.fs.sources.list():
             await self.fs.sources.add(url)
-        view, part = expected.new_view(), {}
+        top, part = self.world.tree[TOP]._replace(view=expected.new_view()), {}
         for key, data in self.objects.items():
-            part[key] = expected.new(view, UIDS[user], stat.S_IFREG | 0o644, data)
+            part[key] = expected.new(top, UIDS[user], stat.S_IFREG | 0o644, data)
             for above in ("", parent(key), parent(parent(key))):
-                part[above] = expected.new(view, UIDS[user], stat.S_IFDIR | 0o755)
+                part[above] = expected.new(top, UIDS[user], stat.S_IFDIR | 0o755)
         tree = put(self.world.tree, path, part)
 
         async def call(fs) -> None:
@@ -617,5 +678,6 @@ class Meeting(RuleBasedStateMachine):
         entries = {(row.view, row.trash) for row in await self.fs.trash.list()}
         assert entries == {entry.id for entry in self.trashed}, "the trash differs"
         for name, (_, path, saved) in self.snapshots.items():
-            assert_equal(await look(self.fs.at(name), path), shown(saved.tree), "a snapshot")
+            found = await RightsCopier(self.fs.at(name)).copy(path)
+            assert_equal(shown(found), shown(saved.tree), "a snapshot")
         SEEN["collected"] += bool(self.world.collector.objects)

@@ -7,8 +7,9 @@ from collections.abc import Collection
 from hypothesis import note
 from tests.merging import oracle, properties
 from tests.merging.machine import SEEN, How, check_refusal, check_result, described
-from tests.merging.meeting.expected import Place, Saved, below, may_read, put
-from tests.merging.meeting.world import DENIED, UIDS, World
+from tests.merging.meeting.expected import Place, Saved, below, put
+from tests.merging.meeting.rights import UIDS, may_read
+from tests.merging.meeting.world import DENIED, World
 from tests.merging.trees import Thing, Tree, is_within, views
 from tests.merging.watching import step_limit
 
@@ -49,6 +50,9 @@ async def judge(
             note(f"    # {user}: {error!r}")
             assert world.may_be_denied(user, *sides[:3])
             is_open = all(may_read(one, UIDS[user]) for tree in sides[:3] for one in tree.values())
+            if now.theirs:  # it may have to change what another user has added to the clone
+                added = {path: one for path, one in before.items() if path not in base}
+                is_open &= not (added and world.may_be_denied(user, added))
             assert kind != "own update" or how.is_large or not is_open, "an update is denied"
             user = "root"
         except QuotaExceeded:

@@ -8,9 +8,11 @@ from contextlib import AsyncExitStack
 
 from hypothesis import note
 from tests.merging.machine import ORIGIN, SEEN
-from tests.merging.meeting.expected import Expected, assert_equal, attribute, put, usage
+from tests.merging.meeting.expected import Expected, Place, assert_equal, attribute, put, usage
 from tests.merging.meeting.followers import Replay, check_index
-from tests.merging.trees import Copier, Tree, is_within
+from tests.merging.meeting.rights import GROUP, UIDS, RightsCopier
+from tests.merging.meeting.settings import Settings, assert_kept
+from tests.merging.trees import Tree, is_within
 from tests.unit.client import loopback
 
 from nokv.client import AsyncClient, ClientConfig
@@ -23,8 +25,8 @@ from nokv.types.values import Caller
 from nokv.types.views import ExpireSnapshots
 
 TOP, SCOPE = "/w", "/w/clone0"
-UIDS = {"root": 0, "alice": 1000, "bob": 1001, "token": 1000}
-GROUP = 100
+SCRATCH = "/scratch"
+"""A workspace that the tree in memory leaves out."""
 DENIED = (NotPermitted, PermissionDenied)
 HOUR_NS = 3600 * 10**9
 CONFIG = ClientConfig(deadline_s=60.0, session_ttl_s=300.0, cache_bytes=0)
@@ -40,6 +42,9 @@ class World:
         """The paths of private copies. They lie outside of TOP."""
         self.quotas: dict[str, tuple[int, int]] = {}
         """The limits of entries and bytes."""
+        self.implied: set[tuple] = set()
+        """The directories that a PUT has created, as it left them."""
+        self._attached: set[tuple[Place, str]] = set()
         self.numbers = itertools.count(1000)
         self._confirmed = 0
         """The version of the last listing."""
@@ -48,31 +53,33 @@ class World:
         enter = self.stack.enter_async_context
         self.cluster = await enter(loopback.cluster(1, inline_max=32))
         self.collector = Collector(self, self.cluster.store, volume=loopback.VOLUME, grace_ns=10**9)
-        self._secrets = {"root": "of-the-cluster"}
+        self.secrets = {"root": "of-the-cluster"}
         for user in ("root", "alice", "bob"):
             self.users[user] = await enter(self.connect(user))
         self.fs, alice = self.users["root"], self.users["alice"]
         await self.fs.mkdir("/.nokv", 0o1777)
         await self.fs.mkdir(TOP, 0o777)
+        await self.fs.workspaces.create(SCRATCH, 0o777)
+        self.settings = Settings(self.cluster, self.fs, SCRATCH)
         await (alice.workspaces.create if is_workspace else alice.mkdir)(ORIGIN, 0o775)
         await alice.mkdir(f"{ORIGIN}/a", 0o775)
         for path in ("b", "a/a"):
             await alice.write_bytes(f"{ORIGIN}/{path}", self.unique(), mode=0o664)
         await alice.clone(ORIGIN, SCOPE, keep_base=True)
-        self.scopes = [SCOPE, ORIGIN] if is_workspace else [SCOPE]
+        self.buckets = [SCOPE, ORIGIN] if is_workspace else [SCOPE]
         user = f"{UIDS['token']}:{GROUP}"
-        made = await self.fs.tokens.create("agent", write=self.scopes, user=user, expires_s=None)
-        self.scopes.append(f"/.nokv/token-{made.info.label}")
-        self._secrets["token"] = made.secret
+        made = await self.fs.tokens.create("agent", write=self.buckets, user=user, expires_s=None)
+        self.scopes = [*self.buckets, f"/.nokv/token-{made.info.label}"]
+        self.secrets["token"] = made.secret
         self.users["token"] = await enter(self.connect("token"))
         # This cluster presigns no URLs, so the token reads imported objects with root's keys.
         self.users["token"].core.sources = self.fs.core.sources
-        self.copy = Copier(self.fs).copy
-        self.expected = Expected(await self._listing())
+        self.copy = RightsCopier(self.fs).copy
+        self.expected = Expected(await self.listing())
         self._replay = Replay(TOP, self.tree, self.cluster.machine.version)
 
     def connect(self, user: str):
-        how = {"token": self._secrets[user]} if user in self._secrets else {}
+        how = {"token": self.secrets[user]} if user in self.secrets else {}
         return self.cluster.connect(caller=Caller(UIDS[user], GROUP), config=CONFIG, **how)
 
     @property
@@ -150,11 +157,11 @@ class World:
 
     async def confirm(self, predicted: Tree) -> None:
         """Compare a prediction with the listing, and with the replay of the events."""
-        self.expected.confirm(predicted, await self._listing())
+        self.expected.confirm(predicted, await self.listing())
         await self._replay.check(self.fs, self.tree)
         self._confirmed = self.cluster.machine.version
 
-    async def _listing(self) -> Tree:
+    async def listing(self) -> Tree:
         tree: Tree = {}
         for top in (TOP, *self.private):
             tree = put(tree, top, await self.copy(top))
@@ -165,6 +172,7 @@ class World:
         if self._confirmed != self.cluster.machine.version:
             await self.confirm(self.tree)
         await self.check_index("root")
+        await self._check_settings()
         marks = {
             path: self.expected.views[thing.view].is_incomplete
             for path, thing in self.tree.items()
@@ -176,6 +184,13 @@ class World:
             quota = await self.fs.quota(top)
             assert (quota.entries, quota.size_bytes) == usage(self.tree, top), f"usage of {top}"
             assert (quota.entries_max, quota.size_bytes_max) == self.quotas.get(top, (0, 0))
+
+    async def _check_settings(self) -> None:
+        """A directory keeps what is attached to it, under any name."""
+        paths = {thing[:2]: path for path, thing in self.tree.items()}
+        found = await self.settings.find(self.tree)
+        assert_kept({(paths[at], kind) for at, kind in self._attached if at in paths}, found)
+        self._attached = {(self.tree[path][:2], kind) for path, kind in found}
 
     async def check_index(self, user: str) -> None:
         tree = {path: one for path, one in self.tree.items() if not self.is_outside(user, path)}
@@ -210,13 +225,14 @@ class World:
                     await session.renew(CONFIG.deadline_s)
             is_busy = await self.collector.collect()
         await self.collector.sweep()
-        self.copy = Copier(self.fs).copy
+        self.copy = RightsCopier(self.fs).copy
 
     async def check_nothing_leaks(self) -> None:
         """Remove everything. The collector must then empty the store."""
-        await self.fs.remove_tree(TOP)
+        for top in (TOP, SCRATCH):
+            await self.fs.remove_tree(top)
         for snapshot in await self.fs.snapshots.list():
-            if snapshot.name.startswith("held"):
+            if snapshot.name.startswith(("held", "auto")):
                 await self.fs.snapshots.delete(snapshot.name)
         for _ in range(2):
             await self.expire()
