@@ -24,6 +24,7 @@ FUSE_LOCK := requirements/fuse.lock
 LIBRARIES_LOCK := requirements/libraries.lock
 OLDEST_TORCH_LOCK := requirements/oldest-torch.lock
 LOWEST_LOCK := requirements/lowest.lock
+SPARK_LOCK := requirements/spark.lock
 SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
 PROJECT := $(VENV)/.project
@@ -119,6 +120,7 @@ proof: venv
 ## make test-jobs    the whole work of users, with real programs and the recipes of the manual
 .PHONY: test-jobs
 test-jobs: $(VENV)/libraries/.installed
+	@for name in aws duckdb; do $(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
 	@$(<D)/bin/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
 
 ## make test-long    the slow tests and further seeds that `make test` leaves out
@@ -156,11 +158,11 @@ screenshot: venv
 
 ## make test-gateway  the S3 gateway with real clients and public suites; S3_TESTS: a checkout of ceph/s3-tests
 .PHONY: test-gateway
-test-gateway: venv
+test-gateway: $(VENV)/spark/.jars
 	@echo "== S3 clients: the first time, they are installed, and versitygw is compiled"
-	@for name in aws delta-rs duckdb rclone versitygw; do \
+	@for name in aws delta-rs duckdb nginx rclone versitygw; do \
 		$(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
-	@$(BIN)/python -m pytest --target test-gateway --target test-long --target test \
+	@$(<D)/bin/python -m pytest --target test-gateway --target test-long --target test \
 		tests/unit/gateway tests/gateway $(ARGS)
 
 ## make test-images  campaigns in containers, the image, compose file and workflow: minutes, as root
@@ -191,6 +193,17 @@ $(VENV)/libraries/.installed: $(LOCK) $(LIBRARIES_LOCK) pyproject.toml | $(STAMP
 
 $(VENV)/oldest-torch/.installed: $(LOCK) $(OLDEST_TORCH_LOCK) pyproject.toml | $(STAMP)
 	$(call environment,$(BIN)/python,$(LOCK) $(OLDEST_TORCH_LOCK))
+
+$(VENV)/spark/.installed: $(LOCK) $(SPARK_LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$(BIN)/python,$(LOCK) $(SPARK_LOCK))
+
+$(VENV)/spark/.jars: $(VENV)/spark/.installed requirements/spark.jars
+	@sh deploy/system-packages.sh spark >/dev/null
+	@echo "== installing requirements/spark.jars in $(@D)"
+	@rm -rf $(@D)/jars; for jar in $$(grep -v '^#' requirements/spark.jars); do \
+		mvn --quiet --batch-mode --strict-checksums dependency:copy \
+			-Dartifact=$$jar -DoutputDirectory=$(@D)/jars || exit; done
+	@touch $@
 
 ## make test-libraries  the tests with torch, pandas and other libraries, which it installs; as root
 .PHONY: test-libraries
@@ -357,6 +370,7 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(LIBRARIES_LOCK) requirements/libraries.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(OLDEST_TORCH_LOCK) requirements/oldest-torch.in
+	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(SPARK_LOCK) requirements/spark.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.

@@ -9,6 +9,7 @@
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
 #   system-packages.sh promtool  that Python, and promtool, which tests the alerts
 #   system-packages.sh qemu      that Python, QEMU, and the keys that sign Debian's kernel
+#   system-packages.sh spark     that Python, Java, and Maven, which fetches Spark's client for S3
 #
 # As root on Debian or Ubuntu, what is missing is installed with apt-get. Elsewhere it is named; only
 # missing strace, Docker, promtool and programs for tests other than stress-ng are no error.
@@ -94,6 +95,14 @@ if [ "${1:-build}" = console ]; then
     done
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing for the tests of the console (Debian: apt install $*)" >&2
+        exit 1
+    fi
+fi
+
+if [ "${1:-build}" = spark ] && ! { command -v java && command -v mvn; } >/dev/null; then
+    set -- default-jre-headless maven
+    if ! can_install || ! install "$@"; then
+        echo "Missing for the tests with Spark (Debian, Ubuntu: apt install $*)" >&2
         exit 1
     fi
 fi
