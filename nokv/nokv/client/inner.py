@@ -55,7 +55,7 @@ from nokv.client.buckets.copy_into_volume import Copier
 from nokv.client.copying.copy_file import copy_unchanged
 from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.copying.s3_labels import verified_etag
-from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move
+from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move, must_remain
 from nokv.client.files.compaction import TRIES, compact_range, compact_later
 from nokv.client.files.range_packing import pack
 from nokv.client.files.segmented_upload import SEGMENT_BYTES

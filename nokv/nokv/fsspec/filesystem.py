@@ -53,6 +53,7 @@ from nokv.client.inner import (
     is_clonable,
     is_same,
     move,
+    must_remain,
     open_file,
 )
 from nokv.errors import (
@@ -739,16 +740,17 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
         `top` is the outermost directory that is being merged. Nothing may land in it.
         """
-        try:
-            await self._rename(source, target)
-        except NotEmpty:
-            top, there = top or await self.writer.stat(source), await self.writer.stat(target)
-            if is_same(top, there):
-                message = f"{source} cannot be merged into {target}, which is being moved itself"
-                raise InvalidArgument(message, hint="rename it first") from None
-            for name in await self.writer.listdir(source):
-                await self._move(f"{source}/{name}", f"{target.rstrip('/')}/{name}", top)
-            await self.writer.rmdir(source)
+        if not await must_remain(self.writer, target, source):
+            with contextlib.suppress(NotEmpty):
+                await self._rename(source, target)
+                return
+        top, there = top or await self.writer.stat(source), await self.writer.stat(target)
+        if is_same(top, there) or target.startswith(f"{source}/"):
+            message = f"{source} cannot be merged into {target}, which is being moved itself"
+            raise InvalidArgument(message, hint="rename it first")
+        for name in await self.writer.listdir(source):
+            await self._move(f"{source}/{name}", f"{target.rstrip('/')}/{name}", top)
+        await self.writer.rmdir(source)
 
     async def _rename(self, source: str, target: str) -> None:
         await self._place(functools.partial(move, self.writer), source, target)

@@ -443,6 +443,22 @@ def test_a_pattern_is_moved_as_it_is_copied(fs: NokvFileSystem, pattern: str) ->
     assert (fs.cat("/into", recursive=True), fs.glob(f"/raw/{pattern}")) == (copied, [])
 
 
+@pytest.mark.parametrize("setting", ["nothing", "mode", "attribute", "quota"])
+def test_a_move_replaces_only_a_plain_directory(fs: NokvFileSystem, setting: str) -> None:
+    fs.pipe("/new/a", b"a")
+    fs.mkdir("/out")
+    match setting:
+        case "mode":
+            fs.owner.run(fs.writer.chmod("/out", 0o700))
+        case "attribute":
+            fs.owner.run(fs.writer.setxattr("/out", "user.a", b"1"))
+        case "quota":
+            fs.owner.run(fs.writer.set_quota("/out", entries=9))
+    kept = fs.info("/new" if setting == "nothing" else "/out")["ino"]
+    fs.mv("/new/", "/out")
+    assert (fs.find("/"), fs.info("/out")["ino"]) == (["/out/a"], kept)
+
+
 def test_a_move_never_replaces_what_it_moved(fs: NokvFileSystem) -> None:
     files = {"/a/f": b"a", "/b/f": b"b", "/c/a/g": b"c"}
     fs.pipe(files)

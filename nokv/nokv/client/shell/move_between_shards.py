@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.client.cluster.calls import change
 from nokv.client.copying.move_between_views import move_tree
-from nokv.client.entries import file_type
+from nokv.client.entries import file_type, is_same
 from nokv.client.paths import at, encode_name, split
 from nokv.client.trees.attributes import copy_attributes
 from nokv.client.trees.namespace_target import refuse_own_target
 from nokv.client.trees.outcomes import Item
-from nokv.client.trees.walk import listed
+from nokv.client.trees.walk import listed, look_up
 from nokv.client.versions.snapshots import create_temporary
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
@@ -32,6 +32,7 @@ from nokv.errors import (
     CrossesView,
     LockHeld,
     NotADirectory,
+    NotEmpty,
     NotFound,
     NotPermitted,
     PredicateFailed,
@@ -41,6 +42,9 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Atomic, RemoveTree, Unlink, VersionIs
+from nokv.types.formats import S3_FORMAT
+from nokv.types.s3 import MARKS, Prune, Removal
+from nokv.types.shards import shard_of
 from nokv.types.values import At, FileType
 
 if TYPE_CHECKING:
@@ -129,7 +133,7 @@ async def _back_up(fs: AsyncClient, source: str, target: str) -> None:
         raise error.reworded(message) from None
 
 
-async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree) -> None:
+async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree | Prune) -> None:
     """Raise what a removal would, before the copy replaces the target. Change nothing.
 
     The second removal in one change always fails, and takes back the first one.
@@ -137,6 +141,35 @@ async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree) -> None
     with suppress(NotFound):
         await change(fs.core, fs.core.options, Atomic((removal, removal)))
         raise AssertionError("a name was removed twice")
+
+
+async def must_remain(fs: AsyncClient, target: str, source: str) -> bool:
+    """Return whether an empty directory would lose something if another one replaced it.
+
+    This covers its rights and attributes, a quota, a schedule, a clone and a view of its own.
+    """
+    there = await look_up(fs, target, follow=False)
+    if there is None or file_type(there) != FileType.DIRECTORY:
+        return False
+    here = await fs.lstat(source)
+    if file_type(here) != FileType.DIRECTORY or is_same(here, there) or there.children:
+        return False
+    if (here.mode, here.uid, here.gid) != (there.mode, there.uid, there.gid):
+        return True
+    if await _xattrs(fs, source) != await _xattrs(fs, target):
+        return True
+    if not await (await fs.core.shards.core(shard_of(there.view))).speaks(S3_FORMAT):
+        return True  # the nodes cannot check the rest
+    try:
+        await _need_removable(fs, Prune(at(target), Removal.REQUIRED, deletes_marker=True))
+    except (NotEmpty, NotPermitted):
+        return True
+    return False
+
+
+async def _xattrs(fs: AsyncClient, path: str) -> dict[str, bytes]:
+    names = [name for name in await fs.listxattr(path) if encode_name(name) not in MARKS]
+    return {name: await fs.getxattr(path, name) for name in names}
 
 
 async def is_clonable(fs: AsyncClient, path: str) -> bool:
