@@ -59,6 +59,7 @@ from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, m
 from nokv.client.files.compaction import TRIES, compact_range, compact_later
 from nokv.client.files.range_packing import pack
 from nokv.client.files.segmented_upload import SEGMENT_BYTES
+from nokv.client.files.kept_rights import rights_ops
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import BodyUpload, Carried, propose_uploads, uploading
 

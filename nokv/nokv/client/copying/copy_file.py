@@ -17,6 +17,7 @@ from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.copying.s3_labels import label_ops
 from nokv.client.entries import copied_mode, is_same
+from nokv.client.files.kept_rights import keep_rights
 from nokv.client.files.stage import staged
 from nokv.client.files.umask import umask_in
 from nokv.client.files.upload import FileInfo, propose_uploads
@@ -198,7 +199,10 @@ class AtomicCopy(NamedTuple):
             if labels := await label_ops(self.core, self.options, self.origin, root):
                 op = Atomic(tuple(labels))
                 checked(await propose_uploads(self.core, session, op, (), (), deadline_s))
-            op = Atomic((*self.before, swap, *self.after))
+            rights: list[InnerOp] = []
+            if mode == StageMode.REPLACE:
+                rights = await keep_rights(self.core, self.options, copy.parent, copy.name)
+            op = Atomic((*self.before, swap, *rights, *self.after))
             return checked(
                 await propose_uploads(self.core, session, op, [stage], self.predicates, deadline_s)
             )

@@ -16,6 +16,7 @@ from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
+from nokv.client.files.kept_rights import keep_rights
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import (
     BodyUpload,
@@ -164,6 +165,7 @@ async def write_large(
         if mtime_ns != TIME_NOW:
             ops.append(SetAttr(root, mtime_ns=mtime_ns))
         ops.append(StageSwap(root.view, root.inode, above, name, int(kind)))
-        result = await send(Atomic(tuple(ops)), stage, predicates)
-    done = expect(expect(result.value, AtomicDone).values[-1], Published)
+        rights = [] if create else await keep_rights(core, options, above, name)
+        result = await send(Atomic((*ops, *rights)), stage, predicates)
+    done = expect(expect(result.value, AtomicDone).values[len(ops) - 1], Published)
     return FileInfo(done.generation, "", before.st_size, done.inode)
