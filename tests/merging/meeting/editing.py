@@ -17,7 +17,7 @@ from nokv.client.inner import move as mv
 KINDS = (
     *("create", "create", "create", "write", "write", "mkdir", "mkdir", "move", "move", "remove"),
     *("remove", "replace", "link", "symlink", "append", "chmod", "chown", "setxattr", "exchange"),
-    *("workspace", "clone", "republish", "setfacl"),
+    *("workspace", "clone", "republish"),
 )
 FILE, DIRECTORY = stat.S_IFREG | 0o664, stat.S_IFDIR | 0o775
 NAMES_MAX = 40
@@ -143,6 +143,7 @@ async def apply(world: World, user: str, top: str, edit: Edit) -> None:
         case "clone" if len(tree) < NAMES_MAX:
             part = expected.copy(expected.save(path))
             await attempt(calling("clone", path, place), put(tree, place, part))
+            world.cloned.add(old.inode)
         case "exchange" if tree[parent(path)].view == tree[parent(other)].view:
             if not is_within(path, other) and not is_within(other, path):
                 predicted = put(put(tree, path, below(tree, other)), other, below(tree, path))

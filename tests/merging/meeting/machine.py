@@ -1,4 +1,4 @@
-"""Root, two users and a token mix the SDK, fsspec and S3. A tree in memory predicts each step."""
+"""Root, two users and a token mix the features of the SDK. A tree in memory predicts each step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from tests.merging.edits import edits
 from tests.merging.machine import ORIGIN, SEEN, How
-from tests.merging.meeting import editing, settings, through_fsspec, through_s3, twins
+from tests.merging.meeting import editing
 from tests.merging.meeting.editing import directories_in, files_in, free_path, paths_in, pick
 from tests.merging.meeting.expected import (
     Import,
@@ -65,10 +65,7 @@ LISTING = "user.nokv.import"
 NUMBERS = st.integers(0, 11)
 FLAGS = st.booleans()
 USERS = st.sampled_from(["alice", "bob", "token", "root"])
-DOORS = {"S3": through_s3, "fsspec": through_fsspec}
-DOOR_NAMES = st.sampled_from(["S3", "S3", "fsspec"])
-KINDS = editing.KINDS + through_s3.KINDS + through_fsspec.KINDS
-EDITS = st.lists(st.tuples(USERS, edits(KINDS)), min_size=1, max_size=3)
+EDITS = st.lists(st.tuples(USERS, edits(editing.KINDS)), min_size=1, max_size=3)
 HOWS = st.sampled_from(
     [
         How(is_large=is_large, **{side: ("*",)})
@@ -206,10 +203,7 @@ class Meeting(RuleBasedStateMachine):
             await self._apply(self._able(user, top), top, edit)
 
     async def _apply(self, user: str, top: str, edit) -> None:
-        for door in DOORS.values():
-            if edit.kind in door.KINDS:
-                return await door.Client(self.world, user, top).apply(edit)
-        return await editing.apply(self.world, user, top, edit)
+        await editing.apply(self.world, user, top, edit)
 
     @step(user=USERS, top=NUMBERS, thing=NUMBERS)
     async def move_across(self, user: str, top: int, thing: int) -> None:
@@ -254,56 +248,6 @@ class Meeting(RuleBasedStateMachine):
         ):
             self.trashed.remove(entry)
             SEEN["restore"] += 1
-
-    # ------------------------------------------------------------ the gateway and fsspec
-
-    @step(door=DOOR_NAMES, user=USERS, top=NUMBERS, thing=NUMBERS, acl=NUMBERS, way=NUMBERS)
-    async def save_restricted(
-        self, door: str, user: str, top: int, thing: int, acl: int, way: int
-    ) -> None:
-        client = DOORS[door].Client(self.world, user, self._top(top))
-        if path := pick(files_in(self.world, client.top), thing):
-            await editing.set_acl(self.world, "root", path, acl)
-            await client.put(path, pick(DOORS[door].WAYS, way))
-
-    @step(
-        door=DOOR_NAMES,
-        user=USERS,
-        number=NUMBERS,
-        first=st.sampled_from(["/a", "/", "/p/a", None, None]),
-        setting=st.sampled_from([*settings.KINDS, "ACL"]),
-        then=st.sampled_from(["/b", "/b", "", None]),
-    )
-    async def overwrite(
-        self, door: str, user: str, number: int, first: str | None, setting: str, then: str | None
-    ) -> None:
-        """Empty a directory that has a setting. `first` and `then` end the keys that are put."""
-        world, top = self.world, pick(self.world.buckets, number)
-        client = DOORS[door].Client(world, user, top)
-        path = pick(directories_in(world, top)[1:], number)
-        if first:
-            path = free_path(world, top, number)
-            await through_s3.Client(world, user, top).put(path + first)
-        if path not in world.tree:
-            return
-        if setting == "ACL":
-            await editing.set_acl(world, "root", path, number // 2)
-        else:
-            await world.settings.attach(setting, path)
-        await client.clear(path, is_reversed=number % 3 == 1)
-        if door == "fsspec":
-            await client.move_into(path)
-        elif then is not None:
-            await client.put(path + then)
-
-    @step(
-        first=twins.WORKS,
-        ours=twins.WORKS,
-        theirs=twins.WORKS,
-        setting=st.sampled_from(["", "quota", "schedule"]),
-    )
-    async def merge_twins(self, **arguments) -> None:
-        await twins.compare(self.world, **arguments)
 
     # ------------------------------------------------------------ handles and locks
 

@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, Phase
 from hypothesis.internal.conjecture.providers import HypothesisProvider
 from hypothesis.internal.constants_ast import Constants
 from hypothesis.stateful import run_state_machine_as_test
+from tests.merging.meeting.all_doors import AllDoors
 from tests.merging.meeting.machine import Meeting
 
 from nokv.agent.index.folder import save_rules
@@ -25,7 +26,14 @@ _shared_loader = functools.cache(botocore.session.create_loader)
 """Otherwise each import and export parses the description of S3 again."""
 
 
-def run(server: S3Server, seed: int, *, examples: int = EXAMPLES, shrinks: bool = False) -> None:
+def run(
+    server: S3Server,
+    seed: int,
+    *,
+    examples: int = EXAMPLES,
+    shrinks: bool = False,
+    sdk_only: bool = False,
+) -> None:
     settings = hypothesis.settings(
         max_examples=examples,
         stateful_step_count=STEPS,
@@ -45,9 +53,12 @@ def run(server: S3Server, seed: int, *, examples: int = EXAMPLES, shrinks: bool 
         # Hypothesis would also draw the constants of all modules that happen to be imported.
         patch.setattr(HypothesisProvider, "_local_constants", Constants())
         save_rules([("*", "json")])
-        machine = hypothesis.seed(seed)(functools.partial(Meeting, server))
+        machine = hypothesis.seed(seed)(
+            functools.partial(Meeting if sdk_only else AllDoors, server)
+        )
         try:
             run_state_machine_as_test(machine, settings=settings)
         except (Exception, pytest.fail.Exception) as error:
-            error.add_note(f"repeat it: python -m tests.merging.meeting --start {seed} --shrink")
+            options = f"--start {seed} --shrink" + " --sdk-only" * sdk_only
+            error.add_note(f"repeat it: python -m tests.merging.meeting {options}")
             raise

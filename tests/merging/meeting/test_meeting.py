@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 from tests.merging.machine import SEEN
 from tests.merging.meeting.running import run
 from tests.unit.rules import edited
 
 from nokv.agent.index.store import Store
+from nokv.client.files.kept_rights import rights_ops
+from nokv.client.versions.merging.file_conflicts import attributes_of
+from nokv.gateway.namespace.changes import Target
 from nokv.state.ops.merging.merge_locks import need_unchanged_locked
 from nokv.state.ops.merging.merge_steps import _Copier
+from nokv.state.ops.prune import prune
 from nokv.state.ops.views.nested_views import after_accept
 from nokv.state.views.inode_numbers import take_number
 from nokv.state.views.lifecycle import plan_copy
@@ -50,13 +56,42 @@ BUGS = {
     ),
 }
 """The edit that plants a bug, the failure that it must cause, and a seed that finds it."""
+UNUSED = "_is_unused(ctx, found, parent, xattrs)"
+DOOR_BUGS = {
+    "PUT opens a file": (
+        (Target.plan, "await self._can_keep_inode()", "False"),
+        (rights_ops, "_list_for(caller, old, acl)", "_list_for(caller, old, b'')"),
+        "access has widened",
+        5,
+    ),
+    "DELETE ends a schedule": (
+        (prune, UNUSED, f"(has_schedule(ctx.txn, found) or {UNUSED})"),
+        "has lost its schedule",
+        11,
+    ),
+    "DELETE of a marker drops a quota": (
+        (prune, UNUSED, f"(op.deletes_marker and ctx.usage(view, ino).entries_max or {UNUSED})"),
+        "has lost its quota",
+        1,
+    ),
+    "DELETE creates a key": (
+        (prune, "is_empty and HIDDEN not in xattrs", "False"),
+        "a DELETE has (created|deleted) the keys",
+        0,
+    ),
+    "marks of S3 conflict": (
+        (attributes_of, " if name not in MARKS", ""),
+        "merges only through the SDK",
+        7,
+    ),
+}
 HUNTED_SEEDS = 60
 """After a change of the machine, the search goes on with the following seeds."""
 
 
 def test_a_few_examples_agree_with_a_tree_in_memory(s3: S3Server) -> None:
     SEEN.clear()
-    run(s3, 12, examples=4)
+    run(s3, 12, examples=4, sdk_only=True)
     wanted = "alice", "bob", "token", "merge", "refresh", "write-back dies"
     assert all(SEEN[outcome] for outcome in wanted), SEEN
 
@@ -70,14 +105,17 @@ def test_features_agree_with_a_tree_in_memory(s3: S3Server, seed: int) -> None:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.planted("meeting", "name")
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", BUGS | DOOR_BUGS)
 def test_the_machine_finds_a_planted_bug(s3: S3Server, name: str) -> None:
-    edit, failure, first = BUGS[name]
+    *edits, failure, first = (BUGS | DOOR_BUGS)[name]
 
     def hunt() -> None:
         for seed in range(first, first + HUNTED_SEEDS):
             print(f"{name}: seed {seed}")
-            run(s3, seed)
+            run(s3, seed, sdk_only=name in BUGS)
 
-    with edited(*edit), pytest.raises(AssertionError, match=failure):
-        hunt()
+    with ExitStack() as stack:
+        for edit in edits:
+            stack.enter_context(edited(*edit))
+        with pytest.raises(AssertionError, match=failure):
+            hunt()

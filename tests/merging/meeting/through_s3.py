@@ -14,7 +14,7 @@ from tests.merging.meeting.expected import attribute, put
 from tests.merging.meeting.rights import UIDS, grants, rights_of
 from tests.merging.meeting.settings import assert_kept
 from tests.merging.meeting.world import World
-from tests.merging.trees import Thing, Tree, is_within
+from tests.merging.trees import Thing, Tree, is_within, parent
 
 from nokv.errors import InvalidArgument
 
@@ -88,7 +88,13 @@ class Client:
     async def _is_in_use(self, top: str) -> bool:
         """Return whether a tree without keys has something that a PUT must not remove."""
         world, paths = self.world, paths_in(self.world, top)
-        if any(world.expected.is_view(one) or not world.tree[one].is_dir for one in paths):
+        if any(
+            world.expected.is_view(one) or world.tree[one].inode in world.cloned for one in paths
+        ):
+            return True
+        if paths and world.may_be_denied(
+            self.user, {one: world.tree[one] for one in (parent(top), *paths)}
+        ):
             return True
         return any(path in paths for path, _ in await world.settings.find(world.tree))
 

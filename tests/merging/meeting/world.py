@@ -44,6 +44,8 @@ class World:
         """The limits of entries and bytes."""
         self.implied: set[tuple] = set()
         """The directories that a PUT has created, as it left them."""
+        self.cloned: set[int] = set()
+        """The inode numbers of inner directories that may have a clone."""
         self._attached: set[tuple[Place, str]] = set()
         self.numbers = itertools.count(1000)
         self._confirmed = 0
