@@ -622,6 +622,6 @@ class Meeting(RuleBasedStateMachine):
         entries = {(row.view, row.trash) for row in await self.fs.trash.list()}
         assert entries == {entry.id for entry in self.trashed}, "the trash differs"
         for name, (_, path, saved) in self.snapshots.items():
-            found = await RightsCopier(self.fs.at(name)).copy(path)
+            found = await RightsCopier(self.fs.at(name), set()).copy(path)
             assert_equal(shown(found), shown(saved.tree), "a snapshot")
         SEEN["collected"] += bool(self.world.collector.objects)

@@ -36,6 +36,9 @@ async def judge(
     before = below(world.tree, target)
     sides = properties.Sides(base, source.tree, before, frozenset())
     verdict = oracle.merge(*sides)
+    removed = {base[path][:2] for path in base.keys() - (source.tree.keys() & before.keys())}
+    if "removed around it" in verdict.conflicts and removed & world.prefixes:
+        verdict = verdict._replace(is_open=True)  # a prefix returns with a new key: see twins.py
     locked = {path: thing for path, thing in before.items() if thing[:2] in locks}
     for name, tree in zip(("base", "source", target), sides, strict=False):
         note(f"    # {name}: {described(tree)}")

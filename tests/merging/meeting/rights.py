@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.merging.trees import Copier, Thing
 
+from nokv.client import AsyncClient
 from nokv.types.values import Attr, Caller
 from nokv_model.core import acls
 from nokv_model.core.acls import GROUP_OBJ, MASK, NOBODY, USER
@@ -74,8 +75,14 @@ def grants(thing: Thing, *, but: set[int]) -> set[tuple[int, int]]:
 class RightsCopier(Copier):
     """Leaves out the attributes of the gateway, so that no oracle excuses a conflict over them."""
 
+    def __init__(self, fs: AsyncClient, prefixes: set[tuple[int, int]]) -> None:
+        super().__init__(fs)
+        self._prefixes = prefixes
+
     async def _thing(self, path: str, attr: Attr) -> Thing:
         thing = await super()._thing(path, attr)
+        if "user.s3.implicit" in dict(thing.attributes):
+            self._prefixes.add(thing[:2])
         found = {name: one for name, one in thing.attributes if not name.startswith("user.s3.")}
         found["mode"] = Rights(found["mode"], found.pop(ACCESS, b""), found.pop(DEFAULT, b""))
         # For an accept, those attributes and a quota are changes too.

@@ -79,7 +79,7 @@ class Client:
             return await world.confirm(world.tree)
         if is_done:
             assert not is_taken, "a PUT has deleted keys"
-            world.implied |= {_identity(world.tree[one]) for one in made}
+            world.first_attributes |= {world.tree[one].attributes for one in made}
             found = await self._keys()
             assert found - keys <= {key}, "a PUT has created another key"
             assert key in found or (old and key != path), "a PUT has not created its key"
@@ -104,8 +104,10 @@ class Client:
 
         def settle(after: Tree) -> None:
             for path in tree.keys() - after.keys():
-                is_own = is_within(key, path) and _identity(tree.pop(path)) in world.implied
-                assert is_own, f"a DELETE has removed {path}, which a PUT did not leave like this"
+                old = tree.pop(path)
+                assert is_within(key, path), f"a DELETE has removed {path}"
+                assert old[:2] in world.prefixes, f"no PUT has created the removed {path}"
+                assert old.attributes in world.first_attributes, f"{path} has lost its attributes"
 
         if await self._attempt(calling("delete", key), [key.rstrip("/")], tree, settle):
             found = await self._keys()
@@ -139,11 +141,6 @@ class Client:
             SEEN["S3"] += 1
 
         return await world.attempt(self.user, paths, send, predicted)
-
-
-def _identity(thing: Thing) -> tuple:
-    """Return what remains of a directory in clones and merges, until somebody sets something."""
-    return thing.inode, thing.attributes
 
 
 def _check_replaced(old: Thing, new: Thing) -> None:

@@ -42,8 +42,10 @@ class World:
         """The paths of private copies. They lie outside of TOP."""
         self.quotas: dict[str, tuple[int, int]] = {}
         """The limits of entries and bytes."""
-        self.implied: set[tuple] = set()
-        """The directories that a PUT has created, as it left them."""
+        self.prefixes: set[Place] = set()
+        """The directories that a PUT has created, and their copies."""
+        self.first_attributes: set[tuple] = set()
+        """The attributes with which they began."""
         self.cloned: set[int] = set()
         """The inode numbers of inner directories that may have a clone."""
         self._attached: set[tuple[Place, str]] = set()
@@ -76,7 +78,7 @@ class World:
         self.users["token"] = await enter(self.connect("token"))
         # This cluster presigns no URLs, so the token reads imported objects with root's keys.
         self.users["token"].core.sources = self.fs.core.sources
-        self.copy = RightsCopier(self.fs).copy
+        self.copy = RightsCopier(self.fs, self.prefixes).copy
         self.expected = Expected(await self.listing())
         self._replay = Replay(TOP, self.tree, self.cluster.machine.version)
 
@@ -227,7 +229,7 @@ class World:
                     await session.renew(CONFIG.deadline_s)
             is_busy = await self.collector.collect()
         await self.collector.sweep()
-        self.copy = RightsCopier(self.fs).copy
+        self.copy = RightsCopier(self.fs, self.prefixes).copy
 
     async def check_nothing_leaks(self) -> None:
         """Remove everything. The collector must then empty the store."""
