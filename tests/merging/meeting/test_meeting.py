@@ -96,6 +96,12 @@ def test_a_few_examples_agree_with_a_tree_in_memory(s3: S3Server) -> None:
     assert all(SEEN[outcome] for outcome in wanted), SEEN
 
 
+def test_a_few_examples_with_the_gateway_and_fsspec(s3: S3Server) -> None:
+    SEEN.clear()
+    run(s3, 11, examples=2)
+    assert all(SEEN[outcome] for outcome in ("S3", "fsspec", "twins")), SEEN
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.seeds(4)
