@@ -21,6 +21,8 @@ class Settings:
     def __init__(self, cluster: loopback.Cluster, fs: AsyncClient, scratch: str) -> None:
         self._cluster, self._fs, self._scratch = cluster, fs, scratch
         self._origins: set[tuple[int, int]] = set()
+        self.scheduled: set[tuple[int, int]] = set()
+        """The directories on which the schedules were set, without their restored copies."""
 
     async def attach(self, kind: str, path: str) -> None:
         fs, name = self._fs, f"{kind}-{self._cluster.machine.version}"
@@ -30,6 +32,7 @@ class Settings:
                 await fs.set_quota(path, entries=ROOMY)
             case "schedule":
                 await fs.schedules.set(path, daily=1)
+                self.scheduled.add((attr.view, attr.inode))
             case "scope" if attr.view != (await fs.stat(parent(path))).view:
                 await fs.tokens.create(name, read=path, user=1000, expires_s=None)
             case "clone":

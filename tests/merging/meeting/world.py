@@ -48,7 +48,7 @@ class World:
         """The attributes with which they began."""
         self.cloned: set[int] = set()
         """The inode numbers of inner directories that may have a clone."""
-        self._attached: set[tuple[Place, str]] = set()
+        self._attached: set[tuple[Place, str, str]] = set()
         self.numbers = itertools.count(1000)
         self._confirmed = 0
         """The version of the last listing."""
@@ -193,8 +193,15 @@ class World:
         """A directory keeps what is attached to it, under any name."""
         paths = {thing[:2]: path for path, thing in self.tree.items()}
         found = await self.settings.find(self.tree)
-        assert_kept({(paths[at], kind) for at, kind in self._attached if at in paths}, found)
-        self._attached = {(self.tree[path][:2], kind) for path, kind in found}
+        wanted = {
+            (paths[at], kind)
+            for at, path, kind in self._attached
+            if at in paths
+            # Until its next run, a schedule knows a restored copy only by its path (rules.md).
+            if kind != "schedule" or paths[at] == path or at in self.settings.scheduled
+        }
+        assert_kept(wanted, found)
+        self._attached = {(self.tree[path][:2], path, kind) for path, kind in found}
 
     async def check_index(self, user: str) -> None:
         tree = {path: one for path, one in self.tree.items() if not self.is_outside(user, path)}
