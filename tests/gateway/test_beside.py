@@ -124,12 +124,12 @@ def test_a_directory_on_another_shard(site):
         assert both.list_objects_v2(Bucket="mixed", Delimiter="/")["KeyCount"] == 1
 
 
-@pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this machine cannot mount")
-@pytest.mark.parametrize("size", [5, len(DATA)])
-def test_a_mount_copies_metadata_only_with_the_same_bytes(site, bucket, tmp_path, size):
-    s3, nokv = site.boto(), (sys.executable, "-m", "nokv")
-    s3.upload_fileobj(io.BytesIO(DATA[:size]), bucket, "a", {"Metadata": META})
-    site.fs.workspaces.create(f"/s3/{bucket}/other", 0o777)
+@pytest.fixture
+def top(site, bucket, tmp_path):
+    """Yield the bucket's directory in a mount."""
+    if not os.access("/dev/fuse", os.W_OK):
+        pytest.skip("this machine cannot mount")
+    nokv = sys.executable, "-m", "nokv"
     site.run(
         *nokv,
         "mount",
@@ -139,14 +139,31 @@ def test_a_mount_copies_metadata_only_with_the_same_bytes(site, bucket, tmp_path
         NOKV_CLUSTER=site.cluster.addresses,
         NOKV_TOKEN=site.token,
     )
-    try:
-        top = tmp_path / "s3" / bucket
-        site.run("cp", "-a", top / "a", top / "cp")
-        site.run("cp", "-a", "--reflink=never", top / "a", top / "written")
-        (top / "edited").write_bytes(bytes(size))
-        shutil.copystat(top / "a", top / "edited")
-        site.run("mv", top / "a", top / "other")
-    finally:
-        site.run(*nokv, "umount", tmp_path)
+    yield tmp_path / "s3" / bucket
+    site.run(*nokv, "umount", tmp_path)
+
+
+@pytest.mark.parametrize("size", [5, len(DATA)])
+def test_a_mount_copies_metadata_only_with_the_same_bytes(site, bucket, top, size):
+    s3 = site.boto()
+    s3.upload_fileobj(io.BytesIO(DATA[:size]), bucket, "a", {"Metadata": META})
+    site.fs.workspaces.create(f"/s3/{bucket}/other", 0o777)
+    site.run("cp", "-a", top / "a", top / "cp")
+    site.run("cp", "-a", "--reflink=never", top / "a", top / "written")
+    (top / "edited").write_bytes(bytes(size))
+    shutil.copystat(top / "a", top / "edited")
+    site.run("mv", top / "a", top / "other")
     for key, wanted in {"cp": META, "written": META, "other/a": META, "edited": {}}.items():
         assert s3.head_object(Bucket=bucket, Key=key)["Metadata"] == wanted, key
+
+
+@pytest.mark.parametrize("size", [6 << 20, len(DATA)], ids=["put", "parts"])
+def test_a_reader_in_a_mount_keeps_a_replaced_object(site, bucket, top, size):
+    s3 = site.boto()
+    s3.put_object(Bucket=bucket, Key="a", Body=DATA)
+    with (top / "a").open("rb", 0) as reader:
+        first = reader.read(1)
+        s3.upload_fileobj(io.BytesIO(bytes(size)), bucket, "a")
+        assert (top / "a").read_bytes().count(0) == size
+        is_old = first + reader.readall() == DATA
+    assert is_old
