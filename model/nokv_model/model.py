@@ -24,7 +24,7 @@ from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.runs import BeginWork, EndWork
-from nokv.types.s3 import Prune
+from nokv.types.s3 import REMOVALS_MAX, Prune
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.space import Repack
@@ -292,6 +292,9 @@ class Model:
                 message = "a clone after another operation"
                 raise InvalidArgument(message)
             check_arguments(inner)
+        if sum(1 for one in op.ops if isinstance(one, Prune) and one.removal) > REMOVALS_MAX:
+            message = "an Atomic that prunes too many directories"
+            raise TooLarge(message)
         check_predicates(step, command.predicates)
         values: list[InnerValue] = []
         for number, inner in enumerate(op.ops):

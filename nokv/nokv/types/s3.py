@@ -21,6 +21,8 @@ MARKS: Final = frozenset({PROPERTIES, IMPLICIT, HIDDEN})
 
 CLONES_MAX: Final = 8192
 """`Prune` examines this many clones. With more on a shard, it removes nothing."""
+REMOVALS_MAX: Final = 64
+"""So many `Prune` of a command may ask for a removal, because each examines all clones."""
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -12,11 +12,14 @@ from contextlib import AsyncExitStack
 import pytest
 from tests.unit.gateway.calling import in_world
 
-from nokv.errors import MergeConflict
+from nokv.client import inner
+from nokv.errors import MergeConflict, TooLarge
 from nokv.gateway.namespace import directories, listing, objects
 from nokv.gateway.namespace.buckets import Buckets
 from nokv.state.ops.contents import copy
-from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Caller
+from nokv.types.commands import Atomic
+from nokv.types.s3 import REMOVALS_MAX, Prune, Removal
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Caller
 
 META = {"x-amz-meta-run": "1"}
 
@@ -252,3 +255,22 @@ async def test_attributes_acls_empty_tags_and_owners_are_answered(s3):
         assert (await s3("PUT", "/b/a", body, tagging="")).status == status
     for uid, status in (("0", 200), ("1", 403)):
         assert (await s3("GET", "/b/a", b"", {"x-amz-expected-bucket-owner": uid})).status == status
+
+
+@in_world
+async def test_a_copy_through_a_stage_can_remove_all_metadata(s3, fs):
+    await s3("PUT", "/b/a", b"1", META)
+    await fs.chmod("/b/a", 0o444)
+    headers = {"x-amz-copy-source": "/b/a", "x-amz-metadata-directive": "REPLACE"}
+    assert (await s3("PUT", "/b/a", b"", headers)).code == 200
+    assert "x-amz-meta-run" not in (await s3("HEAD", "/b/a")).headers
+
+
+@in_world
+async def test_a_command_removes_a_limited_number_of_directories(s3, fs):
+    await s3("PUT", path := "/b/" + "d/" * (REMOVALS_MAX + 1) + "a")
+    assert ((await s3("DELETE", path)).code, await s3.keys_of()) == (204, [])
+    prune = Prune(At(path=(b"b", b"d")), Removal.IF_UNUSED)
+    with pytest.raises(TooLarge):
+        await inner.change(fs.core, fs.core.options, Atomic((prune,) * (REMOVALS_MAX + 1)))
+    assert (await s3("PUT", "/b/d")).code == 200

@@ -44,6 +44,7 @@ from nokv.types.commands import (
     SetAttr,
     SetEtag,
     SetXattr,
+    StageSwap,
     Unlink,
     VersionIs,
 )
@@ -283,7 +284,7 @@ class Target:
             ops += make(at(names[:-1]), names[-1], self.mode), SetEtag(at(names), etag)
             if setgid and above.gid in caller.groups and not self.keeps_inode:
                 ops.append(SetAttr(at(names), gid=self.directory.gid))  # a stage inherits no group
-        may_have_others = make is None or self.keeps_inode or Copy in map(type, ops)
+        may_have_others = make is None or self.keeps_inode or {Copy, StageSwap} & {*map(type, ops)}
         if not self._is_part and (may_have_others or properties != Properties(properties.etag)):
             ops.append(SetXattr(at(names), PROPERTIES, msgspec.json.encode(properties)))
         return ops

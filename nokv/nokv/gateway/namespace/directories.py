@@ -27,7 +27,7 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.formats import S3_FORMAT
 from nokv.types.limits import PREDICATES_MAX
 from nokv.types.reads import DirPage, ReadDir
-from nokv.types.s3 import HIDDEN, PROPERTIES, Prune, Removal
+from nokv.types.s3 import HIDDEN, PROPERTIES, REMOVALS_MAX, Prune, Removal
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import shard_of
 from nokv.types.values import Attr, FileType
@@ -49,11 +49,10 @@ async def remove(
     ops: list[InnerOp] = [] if is_marker else [Unlink(bucket.at(names[:-1]), names[-1])]
     is_current = await _prunes(bucket, entry)
     if is_current:
-        ops += [
-            Prune(at(names[:depth]), Removal.IF_UNUSED, depth == len(names), one.inode)
-            for depth, one in reversed(list(enumerate(way, 1)))
-            if stat.S_ISDIR(one.mode) and one.view == entry.view
-        ]
+        for depth, one in reversed(list(enumerate(way, 1))):
+            if stat.S_ISDIR(one.mode) and one.view == entry.view:
+                removal = Removal.IF_UNUSED if len(ops) < REMOVALS_MAX else Removal.NEVER
+                ops.append(Prune(at(names[:depth]), removal, depth == len(names), one.inode))
         if bucket.is_alias and way[0].view == entry.view and way[0].parent:
             ops.append(Prune(bucket.at(()), Removal.NEVER))  # it may be a prefix of another bucket
     elif is_marker:
