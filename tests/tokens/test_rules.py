@@ -519,6 +519,11 @@ def test_only_readable_files_show_their_hashes() -> None:
         assert p.read(GetAttr(at)).attr.etag == shown.hex()
     p.world.do(c.SetXattr(at, ACCESS_LIST, access_acl((2, 0, UID), (4, 4, -1), others=4)))
     assert not p.read(GetAttr(at)).attr.sha256
+    p.world.do(snapshot(p, "team/me", "closed"))
+    p.world.do(c.SetXattr(at, ACCESS_LIST, access_acl((2, 4, UID), (4, 0, -1), others=0)))
+    assert p.read(GetAttr(at)).attr.sha256 == digest
+    past = GetAttr(handle(p, "team/me/hashed"), p.read(GetSnapshot("closed")).version)
+    assert not p.read(past).attr.sha256
 
 
 def test_only_readable_files_show_which_object_they_are() -> None:

@@ -140,7 +140,7 @@ def run(txn: Txn, caller: Caller, request: Read) -> ReadValue:
         value = _answer(txn, as_owner(caller) if needs.is_by_handle(request) else caller, request)
     except Above as above:
         value = Ancestor(txn.present, caller, cover, above).answer(request)
-    return replies.shown(caller, cover, value)
+    return replies.shown(txn.present, caller, cover, value)
 
 
 def _answer(txn: Txn, caller: Caller, request: Read) -> ReadValue:

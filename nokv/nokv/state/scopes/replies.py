@@ -6,7 +6,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from nokv.state.tree.permissions import R, W, X, in_group
+from nokv.state.context import is_alive, load_attr, need_inode
+from nokv.state.store.pinned import Source
+from nokv.state.tree.permissions import R, W, X, in_group, may
 from nokv.state.tree.token_cover import Cover
 from nokv.types.merges import Node, NodesReply
 from nokv.types.reads import AttrReply, DirEntry, DirPage, EventsReply, SeenInode
@@ -18,21 +20,21 @@ H = TypeVar("H", Attr, Node)
 S = TypeVar("S", AttrReply, DirEntry, SeenInode)
 
 
-def shown(caller: Caller, cover: Cover, reply: T) -> T:
+def shown(present: Source, caller: Caller, cover: Cover, reply: T) -> T:
     """Return a reply without the hashes of unreadable files, and without w in read scopes.
 
     A short secret can be found from its hash.
     """
     found: object = reply
     if isinstance(reply, AttrReply):
-        found = _seen(caller, cover, reply)
+        found = _seen(present, caller, cover, reply)
     elif isinstance(reply, NodesReply):
         found = replace(reply, nodes=tuple(_hashed(caller, one) for one in reply.nodes))
     elif isinstance(reply, EventsReply) and reply.root is not None:
-        root, *inodes = (_seen(caller, cover, one) for one in (reply.root, *reply.inodes))
+        root, *inodes = (_seen(present, caller, cover, one) for one in (reply.root, *reply.inodes))
         found = replace(reply, root=root, inodes=tuple(inodes))
     elif isinstance(reply, DirPage):
-        entries = tuple(_seen(caller, cover, one) for one in reply.entries)
+        entries = tuple(_seen(present, caller, cover, one) for one in reply.entries)
         access = reply.access if cover.may_write(reply.directory.view) else reply.access & ~W
         found = replace(reply, entries=entries, access=access)
     return found  # type: ignore[return-value]
@@ -44,16 +46,26 @@ def shown_result(caller: Caller, value: T) -> T:
     return found  # type: ignore[return-value]
 
 
-def _seen(caller: Caller, cover: Cover, one: S) -> S:
+def _seen(present: Source, caller: Caller, cover: Cover, one: S) -> S:
     if one.attr is None:
         return one
     access = (
         one.access & (R | X) if one.access and not cover.may_write(one.attr.view) else one.access
     )
-    attr = one.attr if access & R else _hashed(caller, one.attr)
+    is_readable = access & R or (one.attr.acls and _acl_lets_read(present, caller, one.attr))
+    attr = one.attr if is_readable else _hashed(caller, one.attr)
     return (
         one if (attr, access) == (one.attr, one.access) else replace(one, attr=attr, access=access)
     )
+
+
+def _acl_lets_read(present: Source, caller: Caller, attr: Attr) -> bool:
+    """Return whether a hashed file is current and readable. Mounts need `Attr.is_whole`."""
+    if not attr.is_whole or attr.uid == caller.uid or not is_alive(present, attr.view):
+        return False
+    now = load_attr(present, attr.view, attr.inode)
+    is_current = now is not None and now.version == attr.version
+    return is_current and may(need_inode(present, attr.view, attr.inode), caller, R)
 
 
 def _hashed(caller: Caller, one: H) -> H:
