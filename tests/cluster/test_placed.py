@@ -569,7 +569,7 @@ def test_a_killed_move_is_repeated(run: Run, cluster, monkeypatch, tree: bool) -
         run(check)
         if code is not None:
             break
-    assert refused == tree
+    assert refused == 2 * tree  # before AfterCopy, and before the removal
 
 
 @pytest.mark.allow_logs("another move")

@@ -169,8 +169,8 @@ class Attr(Lenient, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether a publish, a PUT or an import has made its contents, not changes in place."""
-        return bool(self.sha256 or self.etag) or self.is_imported
+        """Whether a publish or an import has made its contents at once, not changes in place."""
+        return bool(self.sha256) or self.is_imported
 
 
 class ObjectPart(Strict, frozen=True):

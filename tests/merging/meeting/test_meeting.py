@@ -21,7 +21,11 @@ from nokv.state.views.inode_numbers import take_number
 from nokv.state.views.lifecycle import plan_copy
 from nokv.testing.s3server import S3Server
 
-pytestmark = [pytest.mark.s3, pytest.mark.filterwarnings("ignore:.*may need their source")]
+pytestmark = [
+    pytest.mark.s3,
+    pytest.mark.allow_logs("a transaction has stored nothing"),
+    pytest.mark.filterwarnings("ignore:.*may need their source"),
+]
 
 BUGS = {
     "returning inode number": (

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import random
 import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -60,6 +62,9 @@ from nokv.types.values import At, Attr, Caller
 _RACES: Final = (*MISSING, AlreadyExists, IsADirectory, NoAttribute, NotEmpty, PredicateFailed)
 """The errors of a command if its key has changed since it was planned. It then had no effect."""
 
+PAUSE_S: Final = 0.002
+"""Scales the random pause that keeps racing writers of one key apart."""
+
 Make = Callable[[At, bytes, int], InnerOp]
 """Returns the operation that writes a file, given its directory, name and mode.
 
@@ -107,7 +112,7 @@ class Target:
         self.is_marker = key.endswith("/")
         self.replaced: Attr | None = None
         self._depth = 0
-        self.may_keep_inode = not is_part
+        self._may_keep_inode = not is_part
         self.keeps_inode = False
         """Whether the file gets a new generation, as from the SDK, and so keeps all its rights."""
         self._hidden: directories.Entries = ()
@@ -150,10 +155,17 @@ class Target:
             self._conditions.check(etag)
         return self
 
+    def use_new_inode(self) -> None:
+        """Replace only the name, as contents without a SHA-256 need.
+
+        Otherwise mounts of version 0.3 would give their open readers a mix of old and new bytes.
+        """
+        self._may_keep_inode = self.keeps_inode = False
+
     async def _can_keep_inode(self) -> bool:
         """Return False for links, whose other names keep their bytes, and for a protected name."""
         old, above, caller = self.replaced, self.directory, self.core.caller
-        if not (self.may_keep_inode and old and stat.S_ISREG(old.mode) and old.nlink == 1):
+        if not (self._may_keep_inode and old and stat.S_ISREG(old.mode) and old.nlink == 1):
             return False
         if above.flags or (above.mode & stat.S_ISVTX and caller.uid not in (above.uid, old.uid)):
             return False
@@ -201,7 +213,7 @@ class Target:
             needs: further predicates. If one fails, PredicateFailed is raised.
         """
         core, deadline_s = self.core, self.bucket.options.deadline_s
-        for _ in range(TRIES):
+        for attempt in range(TRIES):
             try:
                 first, unchanged = await directories.clear(self.bucket, self._hidden)
                 last, same = await self._inherited()
@@ -210,10 +222,10 @@ class Target:
                 if carried is None:
                     result = await change(self.bucket.core, self.bucket.options, op, when)
                 else:
-                    # A stage that is only copied must be dropped afterwards.
-                    used = [carried] * all(type(one) is not Copy for one in op.ops)
                     result = checked(
-                        await propose_uploads(core, carried.session, op, used, when, deadline_s)
+                        await propose_uploads(
+                            core, carried.session, op, [carried], when, deadline_s
+                        )
                     )
             except (PermissionDenied, NotPermitted, NotSupported) as error:
                 if self._is_only_a_directory(properties):
@@ -224,7 +236,7 @@ class Target:
                     ) from None
                 if not self.keeps_inode:
                     raise
-                self.may_keep_inode = False
+                self._may_keep_inode = False
             except (*_RACES, CrossesShard) as error:
                 if isinstance(error, PredicateFailed) and error.predicate in range(len(needs)):
                     raise
@@ -234,6 +246,7 @@ class Target:
                 values = expect(result.value, AtomicDone).values
                 made = (one.attr for one in values if isinstance(one, Published) and one.attr)
                 return next(made, self.directory).ctime_ns
+            await asyncio.sleep(random.uniform(0, attempt * attempt * PAUSE_S))
             await self.plan()
         raise objects.contended(self.key)
 

@@ -31,6 +31,8 @@ async def copy(target: Target, source: Range, properties: Properties) -> int:
     old = target.replaced  # the command removes it first, so it must not lead to the source
     is_itself = old and (old.inode == origin.attr.inode or stat.S_ISLNK(old.mode))
     if source.length == origin.attr.size and not is_itself:
+        if not origin.attr.sha256:
+            target.use_new_inode()
         with suppress(CopyTooLarge):
             return await target.commit(
                 lambda at, name, mode: Copy(
@@ -65,12 +67,8 @@ async def join(
             BATCH_BYTES,
         )
 
-        def make(at: At, name: bytes, mode: int) -> InnerOp:
-            if target.keeps_inode:
-                return Copy(root, at, name, CopyMode.REPLACE, mode)
+        def make(at: At, name: bytes, _mode: int) -> InnerOp:
             return StageSwap(root.view, root.inode, at, name, StageMode.CREATE)
 
-        with suppress(CopyTooLarge):
-            return await target.commit(make, properties, stage, after, needs)
-        target.may_keep_inode = False
-        return await (await target.plan()).commit(make, properties, stage, after, needs)
+        target.use_new_inode()
+        return await target.commit(make, properties, stage, after, needs)

@@ -70,6 +70,7 @@ class Transfers:
             return properties, await target.commit(None, properties)
         is_small = contents.size <= SMALL_BYTES
         if not is_small:
+            target.use_new_inode()
             await target.need_writable()
         async with uploading(target.core, target.bucket.options) as upload:
             async with self.turn(target.bucket.core, contents.size):
@@ -81,8 +82,6 @@ class Transfers:
                 how = PublishMode.REPLACE if target.keeps_inode else PublishMode.CREATE
                 return upload.op(at, name, how, file_mode=mode)
 
-            if not is_small and target.keeps_inode:  # it may have got a hard link meanwhile
-                await target.plan()
             return properties, await target.commit(make, properties, upload)
 
     def _count(self, n_bytes: int) -> None:
