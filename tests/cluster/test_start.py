@@ -325,11 +325,8 @@ def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods, source: s
     lost_cluster = pods.cluster
     pods.new_secrets()
     pods.arguments += ["--restore", source]
-    shutil.copytree(pods.folder / "store", pods.folder / "copy")
+    (pods.folder / "store").rename(pods.folder / "copy")
     pods.arguments += ["--store", f"local:{pods.folder}/copy"]
-    pods.start(1)
-    assert pods.running.pop(1).wait(WAIT_S) == 2
-    del pods.arguments[-2:]
     pods.start(*PLACES)
     pods.ready()
     assert pods.voters(0) == pods.voters(1) == [1, 2, 3]

@@ -31,6 +31,7 @@ from nokv.gateway.protocol.messages import STALL_S, Receive, Request, Response, 
 from nokv.gateway.protocol.signatures import Signature, verify
 from nokv.monitoring.exposition import Exposition, Histogram
 from nokv.serving.token_clients import Connect, TokenClients
+from nokv.types.formats import S3_FORMAT
 from nokv.types.tokens import SECRET_PREFIX
 from nokv.wire.secret import both
 
@@ -125,7 +126,9 @@ class Gateway:
                 raise
             message = "the upload belongs to a token with other rights, or to one that has ended"
             raise S3Error("NoSuchUpload", message) from None
-        seal = partial(self._credentials.sealed, first)
+        seal: Callable[[str], str] = partial(self._credentials.sealed, first)
+        if "uploads" in request.query and not await fs.core.speaks(S3_FORMAT):
+            seal = str  # during an upgrade, a gateway of 0.3 may get the next request
         return Call(request, signature, fs, self._buckets, self._transfers, seal)
 
     async def _issue(self, request: Request) -> Response:

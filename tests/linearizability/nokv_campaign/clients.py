@@ -9,6 +9,7 @@ import asyncio
 import ctypes
 import os
 import random
+import select
 import signal
 import subprocess
 import sys
@@ -239,6 +240,8 @@ def _die_with_parent() -> None:
     """Let the kernel kill this process when its parent ends, even if it is suspended then."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if select.select([sys.stdin], [], [], 0)[0]:  # it has ended already, or has stopped its clients
+        sys.exit()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     switch.add_argument(
         "--keep", type=duration_ns, metavar="TIME",
         help="how far a restore can reach back, such as 24h; deleted files use space for so long"
-        " (default: as before; at least the grace period)",
+        " (default: unchanged; at least the grace period)",
     )  # fmt: skip
     set_for_operators(switch, _switch)
     release = add_action(

@@ -15,7 +15,7 @@ from nokv.types.values import At
 
 
 class KnownDamage:
-    """The damage for one operation. It costs one read for each shard while there is none."""
+    """The damage for one operation. Without damage, it costs one read for each shard."""
 
     def __init__(self, core: Core) -> None:
         self._core = core

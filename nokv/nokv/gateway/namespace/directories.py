@@ -9,7 +9,14 @@ from functools import partial
 from typing import Final
 
 from nokv.client.inner import Components, change
-from nokv.errors import NotPermitted, PermissionDenied
+from nokv.errors import (
+    CrossesShard,
+    NoAttribute,
+    NotEmpty,
+    NotPermitted,
+    PermissionDenied,
+    PredicateFailed,
+)
 from nokv.gateway.namespace import objects
 from nokv.gateway.namespace.buckets import MISSING, Bucket
 from nokv.paging import Pages
@@ -27,10 +34,11 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.formats import S3_FORMAT
 from nokv.types.limits import PREDICATES_MAX
 from nokv.types.reads import DirPage, ReadDir
-from nokv.types.s3 import HIDDEN, PROPERTIES, REMOVALS_MAX, Prune, Removal
+from nokv.types.s3 import HIDDEN, IMPLICIT, PROPERTIES, REMOVALS_MAX, Prune, Removal, first_rights
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import shard_of
 from nokv.types.values import Attr, FileType
+from nokv.types.views import ListViews, ViewsReply
 
 BATCH: Final = PREDICATES_MAX - 8
 """Hidden entries that one command removes."""
@@ -62,10 +70,31 @@ async def remove(
         )
     op = ops[0] if len(ops) == 1 and not is_marker else Atomic(tuple(ops))
     await change(bucket.core, bucket.options, op, when)
-    if not (is_current or is_marker) and names[:-1]:
-        with suppress(PermissionError, *MISSING):
-            if (parent := await bucket.stat(names[:-1])) and not parent.children:
-                await change(bucket.core, bucket.options, SetXattr(at(names[:-1]), HIDDEN, b""))
+    if not is_current:
+        with suppress(
+            PermissionError, NoAttribute, NotEmpty, PredicateFailed, CrossesShard, *MISSING
+        ):
+            await _prune_by_reads(bucket, names if is_marker else names[:-1])
+
+
+async def _prune_by_reads(bucket: Bucket, names: Components) -> None:
+    """Hide empty directories on a shard without `Prune`. Remove those that only keys implied."""
+    while names and (attr := await bucket.stat(names)) and not attr.children:
+        at = bucket.at(names, follow=False)
+        await change(bucket.core, bucket.options, SetXattr(at, HIDDEN, b""))
+        if not (attr := await bucket.stat(names)):
+            return
+        if {*await bucket.xattr_names(names)} != {IMPLICIT, HIDDEN}:
+            return
+        if await bucket.xattr(names, IMPLICIT) != first_rights(attr.uid, attr.gid, attr.mode):
+            return
+        core = await bucket.core.shards.core(shard_of(attr.view))
+        views = (await core.read(ListViews(max(0, attr.view - 1), 1), ViewsReply)).rows
+        if any(one.view == attr.view and one.origin >= 0 for one in views):
+            return  # a merge would remove it from the origin, with all that is attached there
+        await _refuse_settings(bucket, [(names, attr)])
+        names, op = names[:-1], Rmdir(bucket.at(names[:-1]), names[-1])
+        await change(bucket.core, bucket.options, op, (VersionIs(at, attr.version),))
 
 
 async def _prunes(bucket: Bucket, attr: Attr) -> bool:
