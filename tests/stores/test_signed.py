@@ -9,7 +9,7 @@ import secrets
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from nokv.errors import (
     QuotaExceeded,
     SessionExpired,
     TokenRefused,
+    Unavailable,
     UnknownSession,
     UploadRefused,
 )
@@ -139,7 +140,11 @@ async def agent(cluster: LocalCluster, home: str = "", **options: Any) -> AsyncI
         made = await operator.tokens.create(name, write=home, user=1000)
     async with connecting(cluster, made.secret, **options) as fs:
         await fs.core.object_store()
-        signer = await fs.core.router.connect_signer(fs.core.router.nodes[0])
+        signer, router = None, fs.core.router
+        async with asyncio.timeout(60):
+            while signer is None:  # the store may have waited for the signer of another node
+                with suppress(Unavailable):
+                    signer = await router.connect_signer(router.nodes[0])
         try:
             yield Agent(fs, home, made.secret, signer)
         finally:
