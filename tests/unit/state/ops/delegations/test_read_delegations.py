@@ -324,7 +324,7 @@ RULES = {
     ),
     "flattening passes": Rule(
         StateMachine._apply_one,
-        " and not isinstance(command.op, Flatten)",
+        " and not isinstance(command.op, (Flatten, MoveInline))",
         "",
         test_a_clone_is_fenced_apart_from_its_origin,
     ),
