@@ -270,7 +270,7 @@ class Model:
         op = command.op
         if isinstance(op, c.Replay):
             replayed = write_back.replay(step, op, command.predicates, _run)
-            quotas.require_room(step.forest, step.limited)
+            quotas.require_room(step, step.limited)
             return replayed
         if isinstance(op, c.Merge | c.MergeSteps):
             return self._merge(step, op, command.predicates)
@@ -279,7 +279,7 @@ class Model:
             check_predicates(step, command.predicates)
             self.version += isinstance(op, v.Clone) and op.keep_base
             value: ResultValue = _run(step, op)
-            quotas.require_room(step.forest, step.limited)
+            quotas.require_room(step, step.limited)
             return value
         if not op.ops:
             message = "an Atomic without operations"
@@ -302,7 +302,7 @@ class Model:
             values.append(_run(inner_step, inner))
         if op.published is not None:
             logs.add_atomic(inner_step, op.published, step.version)
-        quotas.require_room(step.forest, step.limited)
+        quotas.require_room(step, step.limited)
         return AtomicDone(step.version, tuple(values))
 
     def _merge(
@@ -319,7 +319,7 @@ class Model:
             value = merging.merge_steps(step, op, _run)
         _note_inodes(step)
         step.check_depth()
-        quotas.require_room(step.forest, step.limited)
+        quotas.require_room(step, step.limited)
         if isinstance(op, c.Merge) and op.dry_run:
             raise DryRunPassed
         return value
@@ -331,7 +331,7 @@ def _run(step: Step, op: c.Op | c.InnerOp | c.MergeStep) -> Any:  # noqa: ANN401
     value = HANDLERS[type(op)](step, op)
     step.limited |= {n: step.limited[o] for n, o in step.continued.items() if o in step.limited}
     if step.state.format < NET_QUOTA_FORMAT:
-        quotas.require_room(step.forest, before)
+        quotas.require_room(step, before)
     _note_inodes(step)
     step.check_depth()
     return value

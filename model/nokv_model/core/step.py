@@ -83,6 +83,8 @@ class Step:
     """New inode -> old inode, for directories that were replaced and keep their identity."""
     limited: dict[Key, tuple[int, int]] = field(default_factory=dict)
     """Directory with a quota -> its usage before this command."""
+    replaced_quotas: dict[Key, tuple[int, int]] = field(default_factory=dict)
+    """Those that it has replaced after changing the usage. They still judge this command."""
     packs: dict[int, Pack] = field(default_factory=dict)
     """The packs that the command declared, by upload."""
     opened: set[int] = field(default_factory=set)
