@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nokv.admin.restore import Choices, Restored, check_allowed, restore
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.lost_clusters import unadopted
-from nokv.backup.manage import fetch, find
+from nokv.backup.manage import fetch, find, find_in_bucket
 from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import LATEST, Stream, choose, is_stream, worked_in
 from nokv.errors import BackupGone, ObjectStoreError, UsageError
@@ -157,10 +157,7 @@ async def restore_named(
 async def _as_file(store: ObjectStore, source: str, fetched: Path) -> Path:
     if source.startswith("file:"):
         return _file_of(source)
-    manifest = await find(store, source)
-    if not manifest.parts:
-        message = f"backup {source} is in {manifest.where}"
-        raise BackupGone(message, hint="run this on the machine with that file, and name the file")
+    manifest = await find_in_bucket(store, source)
     make_directory(fetched.parent)
     with fetched.open("wb") as stream:
         await fetch(store, manifest, stream)

@@ -124,6 +124,15 @@ async def find(store: ObjectStore, source: str) -> Manifest:
     return await read_manifest(store, where)
 
 
+async def find_in_bucket(store: ObjectStore, source: str) -> Manifest:
+    """Do `find`, and raise BackupGone for a backup whose bytes are in a file."""
+    manifest = await find(store, source)
+    if not manifest.parts:
+        message = f"backup {source} is in {manifest.where}"
+        raise BackupGone(message, hint="run this on the machine with that file, and name the file")
+    return manifest
+
+
 async def fetch(store: ObjectStore, manifest: Manifest, to: BinaryIO) -> None:
     """Copy a backup's parts into a file, with one part in memory. Raises BackupDamaged."""
     prefix = place(manifest.head)

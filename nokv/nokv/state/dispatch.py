@@ -16,14 +16,13 @@ from nokv.state.ops.contents import (
     copy,
     import_objects,
     mark_damaged,
-    move_inline,
     publish,
     publish_packed,
     stage,
     token_uploads,
 )
 from nokv.state.ops.delegations import read_delegations, write_back
-from nokv.state.ops.gc import repack, retention
+from nokv.state.ops.gc import move_inline, repack, retention
 from nokv.state.ops.merging import merge, merge_steps
 from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone

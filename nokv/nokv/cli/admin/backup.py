@@ -366,7 +366,7 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
 
 async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
     """Return the backup as a local file."""
-    from nokv.backup.manage import fetch, find
+    from nokv.backup.manage import fetch, find_in_bucket
     from nokv.client.scratch import scratch_errors
 
     path = _file_of(options.source)
@@ -374,12 +374,7 @@ async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
         return path
     store = await _store_of(options)
     try:
-        manifest = await find(store, options.source)
-        if not manifest.parts:
-            message = f"backup {options.source} is in {manifest.where}"
-            raise BackupGone(
-                message, hint="run this on the machine with that file, and name the file"
-            )
+        manifest = await find_in_bucket(store, options.source)
         local = scratch / "backup"
         with scratch_errors("the backup"), local.open("wb") as stream:
             await fetch(store, manifest, stream)

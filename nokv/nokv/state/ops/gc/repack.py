@@ -48,7 +48,7 @@ def repack(ctx: Context, op: Repack) -> Done:
     """Redirect the chunks. Their old holds end as by a patch, and no inode changes."""
     need_session(ctx)
     check_upload(ctx, op.upload)
-    txn, places, is_used = ctx.txn, Places(ctx.txn), False
+    places, is_used = Places(ctx.txn), False
     offsets = [0, *accumulate(end - start for start, end in op.ranges)]
     pack = StoredObject(ctx.session_id, op.upload, 0, 0, 0, offsets[-1], b"")
     for view, ino, body, index in op.chunks:
@@ -59,14 +59,26 @@ def repack(ctx: Context, op: Repack) -> Done:
         old = load_chunk(ctx, key)
         extents = tuple(_moved(op, offsets, old, one, ctx.version) for one in old.extents)
         if extents != old.extents:
-            write_chunk(ctx, key, compact(StoredChunk((*old.objects, pack), extents)))
-            txn.set_row(Family.REF, keys.ref(pack, view, ino, body, index, ctx.version), b"")
-            own_inode(ctx, view, ino)
+            point_to_pack(ctx, key, compact(StoredChunk((*old.objects, pack), extents)), pack)
             is_used = True
+    return publish_pack(ctx, pack, op.sums, is_used=is_used)
+
+
+def point_to_pack(ctx: Context, key: bytes, chunk: StoredChunk, pack: StoredObject) -> None:
+    """Write a chunk whose bytes have moved to a new pack, and note its hold."""
+    view, ino, body, index = keys.chunk_parts(key)
+    write_chunk(ctx, key, chunk)
+    ctx.txn.set_row(Family.REF, keys.ref(pack, view, ino, body, index, ctx.version), b"")
+    own_inode(ctx, view, ino)
+
+
+def publish_pack(ctx: Context, pack: StoredObject, sums: bytes, *, is_used: bool) -> Done:
+    """Record a pack of moved bytes. Raises GenerationMismatch if no chunk points to it."""
     if not is_used:  # the upload remains unpublished, so the sweep deletes it
         raise GenerationMismatch("none of the files has these bytes any more")
-    consume_upload(ctx, op.upload)
-    txn.set_row(Family.META, keys.pack_of(pack), txn.encode(PackRecord(ctx.version, b"", op.sums)))
+    consume_upload(ctx, pack.upload)
+    record = PackRecord(ctx.version, b"", sums)
+    ctx.txn.set_row(Family.META, keys.pack_of(pack), ctx.txn.encode(record))
     return Done()
 
 

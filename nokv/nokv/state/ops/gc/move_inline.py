@@ -11,15 +11,14 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 from typing import Any
 
-from nokv.errors import GenerationMismatch, InvalidArgument
-from nokv.state.bodies.deletion_queue import created_of, load_chunk, write_chunk
+from nokv.errors import InvalidArgument
+from nokv.state.bodies.deletion_queue import created_of, load_chunk
 from nokv.state.bodies.extents import overlay, refreshed
 from nokv.state.context import Context
-from nokv.state.ops.contents.publish import check_part, need_room, own_inode
-from nokv.state.ops.session import check_upload, consume_upload, need_session
+from nokv.state.ops.contents.publish import check_part, need_room
+from nokv.state.ops.gc.repack import point_to_pack, publish_pack
+from nokv.state.ops.session import check_upload, need_session
 from nokv.state.store import keys
-from nokv.state.store.families import Family
-from nokv.state.store.records import PackRecord
 from nokv.state.tree.body_places import Place, Places
 from nokv.types.inline import RANGES_MAX, MoveInline
 from nokv.types.limits import CHUNK_BYTES, UINT63_MAX
@@ -62,15 +61,9 @@ def move_inline(ctx: Context, op: MoveInline) -> Done:
         moved = refreshed(inline, StoredChunk((pack,), tuple(extents)), op.read)
         if moved.objects:
             need_room(index, new := overlay(old, moved))
-            write_chunk(ctx, key, new)
-            txn.set_row(Family.REF, keys.ref(pack, view, ino, body, index, ctx.version), b"")
-            own_inode(ctx, view, ino)
+            point_to_pack(ctx, key, new, pack)
             is_used = True
-    if not is_used:  # the upload remains unpublished, so the sweep deletes it
-        raise GenerationMismatch("none of the files has these bytes any more")
-    consume_upload(ctx, op.upload)
-    txn.set_row(Family.META, keys.pack_of(pack), txn.encode(PackRecord(ctx.version, b"", op.sums)))
-    return Done()
+    return publish_pack(ctx, pack, op.sums, is_used=is_used)
 
 
 CHECKS: dict[type, Callable[[Any], None]] = {MoveInline: check_move}
