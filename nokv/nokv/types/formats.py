@@ -198,6 +198,9 @@ CHOWN_FORMAT: Final = 24
 LOGGED_TOKEN_FORMAT: Final = 24
 """From this format on, logs name the token that has made a clone."""
 
+NEWS_FORMAT: Final = 25
+"""From this format on, all nodes announce new members and formats to their clients."""
+
 HISTORY_FORMAT: Final = 25
 """From this format on, the collector retains what earlier moments of continuous backup need."""
 

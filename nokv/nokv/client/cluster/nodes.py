@@ -36,6 +36,10 @@ class Node:
         self.refusal: NokvError | None = None
         """Why the last connection was refused, if the node may be up."""
         self.opening: asyncio.Task[RpcConnection] | None = None
+        self.checking: asyncio.Task[None] | None = None
+        """Finds out whether the node is slow or dead, while it is silent."""
+        self.is_silent = False
+        """Whether it has missed a ping meanwhile."""
 
     @property
     def live(self) -> RpcConnection | None:

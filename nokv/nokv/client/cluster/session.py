@@ -203,6 +203,8 @@ class Session:
                 self._die(error)
             except NokvError as error:
                 log.info("session %x was not renewed: %s", self.id, error.message)
+                await asyncio.sleep(self._rng.uniform(0, interval_s / 10))
+                self.renew_soon()
         self._die(SessionExpired(f"session {self.id:x} could not be renewed in time"))
 
     def renew_soon(self) -> None:

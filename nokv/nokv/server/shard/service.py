@@ -22,6 +22,7 @@ from nokv.errors import (
     NotLeader,
     NotReady,
     NotSupported,
+    Overloaded,
     SessionExpired,
     TooLarge,
     UnknownSession,
@@ -32,6 +33,7 @@ from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
 from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
+from nokv.server.net.turns import Turns
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.delegation_recalls import Recalls
@@ -111,6 +113,12 @@ _Confirmed = Query | Renew | OpenWatch | PollRecalls | GetStream | OpenImage
 
 NO_SPACE: Final = "no space: it stores nothing while less than half of its reserve is free"
 """Begins the reason why a node with a full disk is not ready."""
+
+RENEWALS_TOGETHER: Final = 32
+"""With more sessions than this, up to so many renewals wait for each other until the next tick."""
+
+LATE_SHARE: Final = 0.8
+"""A read that has waited for this share of its time is refused: its answer might come too late."""
 
 AGENT_CHARACTERS_MAX: Final = 255
 _NOTHING_OVER: Final = LocksWaited(())
@@ -237,6 +245,11 @@ class Service:
         """Returns why clients should not use this node; empty if they may."""
         self._reads: list[tuple[Call, _Confirmed]] = []
         """Reads that arrived since the last ReadIndex and will share the next one."""
+        self._renewals: list[tuple[Call, _Confirmed]] = []
+        """Those that wait for other requests to share a ReadIndex with."""
+        self.read_turns: Final = Turns(now_s, lambda: port.between_entries)
+        """The confirmed reads of clients without a token."""
+        self._told: object = None
         self._checkpoint_calls: list[Call] = []
         """Requests at the leader that wait for the checkpoint in flight."""
         self.is_closing = False
@@ -274,9 +287,18 @@ class Service:
                     " --config instead, unset NOKV_CLUSTER"
                 )
                 raise Forbidden(message, hint=hint)
+        return self._greeting()
+
+    def news(self) -> HelloReply | None:
+        """Return the answer to a hello, once after each change of members, format or shards."""
+        told = self._told
+        self._told = self._group.members, self._machine.format, self.is_sharded
+        return None if told == self._told else self._greeting()
+
+    def _greeting(self) -> HelloReply:
         return HelloReply(
             PROTOCOL,
-            cluster.cluster,
+            self._identity.cluster.cluster,
             node_of(self._identity.node),
             self.leader_address(),
             tuple(NodeAddress(n, a) for n, a in self._membership.addresses().items()),
@@ -444,11 +466,22 @@ class Service:
         return None
 
     def _in_turn(self, serve: Callable[[Call, R], None], call: Call, request: R) -> None:
-        """Answer from the state, now or when the token's share allows. A newer state is as good."""
-        if (share := self._share(call)) is None:
+        """Answer from the state, now or in a later turn. A newer state is as good."""
+        if call.role == Role.WORKER:
             serve(call, request)
+            return
+        queued_s = self._now_s()
+
+        def in_time() -> None:
+            if self._now_s() - queued_s > LATE_SHARE * (call.deadline_s - call.arrived_s):
+                call.fail(Overloaded("this node has more reads than it can answer"))
+            elif call.open:
+                serve(call, request)
+
+        if (share := self._share(call)) is None:
+            self.read_turns.add(call, in_time)
         else:
-            share.read(call, partial(serve, call, request))
+            share.read(call, in_time)
 
     def _wait_s(self, command: Command) -> float:
         """Return how long the answer to an applied command must wait."""
@@ -510,9 +543,14 @@ class Service:
 
     def end_of_batch(self) -> None:
         """Request one ReadIndex for all reads that arrived together."""
-        if not self._reads:
+        if self._reads or len(self._renewals) >= RENEWALS_TOGETHER:
+            self.confirm_waiting()
+
+    def confirm_waiting(self) -> None:
+        """Request a ReadIndex, if any read or renewal waits for one."""
+        reads, self._renewals, self._reads = self._renewals + self._reads, [], []
+        if not reads:
             return
-        reads, self._reads = self._reads, []
         asked_s = self._now_s()
         alone = self._membership.is_alone() and self._duties.active
         if alone and self._port.between_entries:
@@ -606,7 +644,8 @@ class Service:
         if not self._duties.active:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
-        self._reads.append((call, body))
+        may_wait = self._ages.live > RENEWALS_TOGETHER
+        (self._renewals if may_wait else self._reads).append((call, body))
 
     def _renewed(self, call: Call, marks: Marks) -> None:
         """Answer a renewal after leadership was confirmed and everything committed was applied."""

@@ -398,6 +398,7 @@ class Shard:
         if self.config.worker.enabled and not self.service.gc.gone:
             await self.service.streaming.finish()
         self.service.streaming.wake()
+        self._tend_clients()
         await self.rpc.stop(self.config.timing.stop_ms / 1000)
 
     async def close(self) -> None:
@@ -492,6 +493,7 @@ class Shard:
         self.service.streaming.images.close_all()
         self.digests.state_replaced()
         self.watches.state_replaced()
+        self._loop.call_soon(self.service.read_turns.resume)
         position = machine.applied()
         fields = {"index": position.index, "term": position.term, "version": machine.version}
         log.info("a state image is installed", extra={"fields": fields})
@@ -502,6 +504,7 @@ class Shard:
         self.service.streaming.applied()
         self.service.recalls.applied()
         self.service.shares.read_now()
+        self.service.read_turns.resume()
 
     # ------------------------------------------------------------ timers
 
@@ -518,6 +521,7 @@ class Shard:
         self._later(TICK_MS / 1000, self._tick)
         if self.role == Role.LEADER and not self.duties.active:
             self._confirm_leadership(self.group.status().term)
+        self._tend_clients()
         self.digests.tick()
         self.backups.tick()
         self.service.streaming.tick()
@@ -533,6 +537,11 @@ class Shard:
         graced = machine.counters.drops > 0 or machine.counters.sessions > 0
         waiting = self.duties.waits_for_time or graced or machine.has_backups()
         self.group.set_waiting(self.duties.active and waiting and not self.space.exhausted)
+
+    def _tend_clients(self) -> None:
+        self.service.confirm_waiting()
+        if (news := self.service.news()) is not None:
+            self.rpc.announce(news)
 
     def _keep_house(self) -> None:
         """Measure free space, confirm freshness and release stale LMDB readers."""

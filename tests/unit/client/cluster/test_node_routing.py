@@ -159,7 +159,7 @@ def test_a_leader_that_falls_silent_is_found_out(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_process_that_stops_answering_costs_a_ping(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_routing, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr("nokv.wire.connection.QUIET_MIN_S", 0.05)
     monkeypatch.setattr(node_routing, "PING_TIMEOUT_S", 0.1)
 
     async def main() -> None:
@@ -337,17 +337,25 @@ async def _connected(fs: object, count: int) -> None:
         await router.connection(node)
 
 
-def test_a_full_node_says_so_at_once() -> None:
+def test_a_full_node_is_asked_until_the_deadline() -> None:
     async def main() -> None:
-        async with cluster(2) as running, running.connect() as fs:
-            await fs.mkdir("/a")
-            for node in running.nodes:
-                node.server.config = RpcConfig(listen="", connections_max=1)
-            async with asyncio.timeout(10):
-                with pytest.raises(Overloaded, match="limit of 1 connections"):
-                    await running.connect(config=ClientConfig(deadline_s=60))
+        async with cluster(1) as running, running.connect() as fs:
+            server = running.nodes[0].server
+            server.config = RpcConfig(listen="", connections_max=1)
+            with pytest.raises(Overloaded, match="limit of 1 connections"):
+                await running.connect(config=ClientConfig(deadline_s=1))
+            refusals, waiting = server.overloaded_total, asyncio.create_task(_connect(running))
+            await _until(lambda: server.overloaded_total > refusals)
+            await fs.close()
+            await (await waiting).close()
 
     asyncio.run(main())
+
+
+async def _until(condition) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - nobody reports it
+            await asyncio.sleep(0.005)
 
 
 def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:

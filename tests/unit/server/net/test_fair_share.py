@@ -128,6 +128,7 @@ async def test_the_service_delays_only_the_token_and_keeps_its_order() -> None:
     node, process, reading, proposing = Node(), Process(), Call(), Call()
     node.service.shares = process.shares
     reading.connection = proposing.connection = type(Call.connection)(caller=GREEDY)
+    reading.arrived_s, reading.deadline_s = 0, 3600
     indebted(process.shares, GREEDY)
     commands = node.commands(*(Mkdir(at(), b"%d" % n, 0o755) for n in range(80)))
     node.service.handle(proposing, Propose(tuple(map(encode_command, commands))))
@@ -159,8 +160,8 @@ async def test_a_token_that_waits_is_pinged_and_leaves_no_work_behind(monkeypatc
             with pytest.raises(DeadlineExceeded):
                 await connection.call(Query(Caller(), StatFs()), timeout_s=0.01)
             await connection.call(Ping())
-        for one in node.server.connections:
-            one.sweep(float("inf"))
+        node.server.deadlines._now_s = lambda: float("inf")
+        node.server.deadlines._expire()
         process.run(10)
         assert not served
         await connection.close()

@@ -22,9 +22,9 @@ from nokv.server.net.handoff import (
     PATIENCE_S,
     HandoffReceiver,
     HandoffSender,
+    Outbox,
     Port,
     ServerNames,
-    pass_on,
 )
 from nokv.server.net.rpc import Call, RpcServer
 from nokv.server.tls import NodeTls, load_tls
@@ -268,6 +268,7 @@ def test_connections_wait_for_a_busy_process(tmp_path: Path) -> None:
         sock.close()
 
     async def main() -> None:
+        pass_on = Outbox().pass_on
         assert not pass_on(tmp_path, Port.PEER, 0, b""), "no process has begun yet"
         door = HandoffReceiver(tmp_path, take)
         door.open()

@@ -420,11 +420,13 @@ def test_a_client_waits_for_room_and_keeps_its_deadline() -> None:
         held = [asyncio.ensure_future(connection.call(Status())) for _ in range(1024)]
         await echo.have(1024)
         with pytest.raises(Overloaded):
-            await connection.call(Ping(), timeout_s=0.05)
-        waiting = asyncio.ensure_future(connection.call(Ping()))
-        await asyncio.sleep(0)
-        for call in echo.held:
-            call.answer(Pong())
+            await connection.call(Status(), timeout_s=0.05)
+        waiting = asyncio.ensure_future(connection.call(Status()))
+        assert await connection.call(Ping()) == Pong(), "it needs no room"
+        for count in (1024, 1025):
+            await echo.have(count)
+            for call in echo.held:
+                call.answer(Pong())
         assert await waiting == Pong()
         assert await asyncio.gather(*held) == [Pong()] * 1024
         await connection.close()
