@@ -203,7 +203,7 @@ class AuthConfig(_Section, frozen=True, kw_only=True):
     """Bytes that one token may have stored through this node and not published. This also limits
     the size of its files."""
     clients_max: Annotated[int, msgspec.Meta(ge=1, le=16_384)] = SESSIONS_PER_TOKEN_MAX
-    """Clients of one token. Each rank of a job counts, and each worker of its data loaders."""
+    """Clients of a token that was created without `--clients`."""
 
 
 class BackupConfig(_Section, frozen=True, kw_only=True):

@@ -213,6 +213,9 @@ DAMAGE_FORMAT: Final = 25
 FIND_IMPORTED_FORMAT: Final = 25
 """From this format on, a client can find the files whose `import --copy` it would undo."""
 
+TOKEN_LIMITS_FORMAT: Final = 25
+"""From this format on, a token can have its own limits."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nokv.errors import NokvError, NotReady, Overloaded, TokenRefused
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX, TOKENS_A_PAGE
-from nokv.types.tokens import Token, TokensReply, hash_secret, id_of
+from nokv.types.tokens import NO_LIMITS, Token, TokenLimits, TokensReply, hash_secret, id_of
 from nokv.types.values import Caller, Grant
 
 CONFIRM_S: Final = 0.5
@@ -32,6 +32,11 @@ RETRY_S: Final = 0.05
 
 Ask = Callable[[tuple[int, ...]], Awaitable[TokensReply]]
 """Reads the tokens with these ids from shard 0, linearizably. Raises NokvError."""
+
+DEFAULT_LIMITS: Final = TokenLimits(SESSIONS_PER_TOKEN_MAX, share_percent=25)
+
+LimitsOf = Callable[[Caller], TokenLimits]
+"""Returns the limits in force for the caller of a connection with a token."""
 
 
 class Holder(Protocol):
@@ -53,6 +58,7 @@ class Use:
     token: Token
     until_s: float
     """When its last confirmation ends."""
+    limits: TokenLimits = NO_LIMITS
     holders: set[Holder] = field(default_factory=set)
     requests: int = 0
     request_bytes: int = 0
@@ -74,6 +80,8 @@ class Tokens:
         self._ask = ask
         self._now_s = now_s
         self._uses: dict[int, Use] = {}
+        self._by_name: dict[str, Use] = {}
+        """A grant has the name of the present token, but the id of the first one."""
         self._waiting: dict[Holder, tuple[bytes, bytes]] = {}
         """Connections whose hello has no answer yet, with the hashes of their present and first
         secrets (`nokv.wire.secret.both`)."""
@@ -90,6 +98,13 @@ class Tokens:
         """The number of tokens that have connections."""
         return len(self._uses)
 
+    def limits_of(self, caller: Caller) -> TokenLimits:
+        """Return the limits in force for a caller. After a renewal, they are those of the heir."""
+        use = None if caller.grant is None else self._by_name.get(caller.grant.name)
+        own = NO_LIMITS if use is None else use.limits
+        percent = own.share_percent or DEFAULT_LIMITS.share_percent
+        return TokenLimits(own.clients or self.clients_max, percent)
+
     def enter(self, holder: Holder, secret: bytes) -> None:
         """Admit or dismiss a connection later. All that arrive meanwhile share one question."""
         last, _, first = secret.decode("utf-8", "replace").partition(" ")
@@ -103,7 +118,13 @@ class Tokens:
         if use is not None and holder in use.holders:
             use.holders.remove(holder)
             if not use.holders:
-                del self._uses[id_of(use.token.digest)]
+                self._forget(id_of(use.token.digest))
+
+    def _forget(self, number: int) -> Use:
+        use = self._uses.pop(number)
+        if self._by_name.get(use.token.name) is use:
+            del self._by_name[use.token.name]
+        return use
 
     async def close(self) -> None:
         """Ask no more questions."""
@@ -149,16 +170,19 @@ class Tokens:
                     self.refused_total += 1
                     holder.dismiss(_refusal(token))
                 else:
-                    self._admit(holder, token, first, until_s)
+                    limits = dict(reply.limits).get(id_of(token.digest), NO_LIMITS)
+                    self._admit(holder, token, first, until_s, limits)
 
-    def _admit(self, holder: Holder, token: Token, first: Token, until_s: float) -> None:
-        use = self._uses.setdefault(id_of(token.digest), Use(token, until_s))
+    def _admit(
+        self, holder: Holder, token: Token, first: Token, until_s: float, limits: TokenLimits
+    ) -> None:
+        use = self._uses.setdefault(id_of(token.digest), Use(token, until_s, limits))
+        self._by_name[token.name] = use
         use.token, use.until_s = token, max(use.until_s, until_s)
-        if len(use.holders) >= self.clients_max:
+        if len(use.holders) >= (limits.clients or self.clients_max):
             message = f"token {token.name!r} has {len(use.holders)} connections to this node"
-            holder.dismiss(
-                Overloaded(message, hint="close some clients, or raise auth.clients_max")
-            )
+            hint = "close some clients, or use a token for more: nokv token create --clients N"
+            holder.dismiss(Overloaded(message, hint=hint))
             return
         use.holders.add(holder)
         holder.admit(use, _caller(token, first))
@@ -201,7 +225,7 @@ class Tokens:
 
     def _end(self, number: int, error: NokvError) -> int:
         """End the connections of a token, and return their number."""
-        use = self._uses.pop(number)
+        use = self._forget(number)
         holders, use.holders, use.until_s = use.holders, set(), 0.0
         for holder in holders:
             holder.dismiss(error)

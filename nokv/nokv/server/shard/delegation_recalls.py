@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from nokv.errors import Delegated, Forbidden, NotLeader, NotReady, Overloaded
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.shard.lock_waits import Caller
 from nokv.state.machine import StateMachine
 from nokv.state.store.delegations import Recall
 from nokv.types.commands import Op
 from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
-from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.values import Caller as User
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
@@ -62,7 +62,7 @@ class Recalls:
         machine: has the delegations.
         end: proposes the command unless one is in flight, and calls the function after it.
         now_s: the monotonic clock.
-        clients_max: how many clients of one token may hold delegations.
+        limits_of: returns how many clients of one token may hold delegations.
     """
 
     def __init__(
@@ -70,9 +70,9 @@ class Recalls:
         machine: StateMachine,
         end: Callable[[EndRecalls, Callable[[], None]], None],
         now_s: Callable[[], float],
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
-        self.clients_max = clients_max
+        self.limits_of = limits_of
         self._machine = machine
         self._end = end
         self._now_s = now_s
@@ -195,8 +195,8 @@ class Recalls:
             call.fail(NotLeader("this node does not lead"))
         elif old is not None and old.user.token != token:
             call.fail(Forbidden("another client has this number as a holder of delegations"))
-        elif old is None and token and self._of_token[token] >= self.clients_max:
-            call.fail(Overloaded(f"{self.clients_max} clients of this token hold delegations"))
+        elif old is None and token and self._of_token[token] >= self.limits_of(user).clients:
+            call.fail(Overloaded(f"{self._of_token[token]} clients of this token hold delegations"))
         elif old is not None and poll.number < old.number:
             call.fail(NotReady("a later poll of this holder arrived first"))
         elif old is None and len(self._leases) >= HOLDERS_MAX:

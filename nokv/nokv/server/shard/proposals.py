@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.fair_share import Share
 from nokv.server.net.rpc import error_reply
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
@@ -20,7 +21,6 @@ from nokv.state.machine import StateMachine
 from nokv.types.commands import Atomic, Command, DelegateWrites
 from nokv.types.delegations import Delegate
 from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
-from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.s3 import Prune, Removal
 from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
@@ -58,7 +58,7 @@ class Proposals:
         now_s: the monotonic clock.
         leader_address: returns where clients should go if this node does not lead.
         wait_s: returns how long the answer to an applied command must wait (`WayChanges`).
-        clients_max: how many sessions one token may have.
+        limits_of: returns how many sessions one token may have.
     """
 
     def __init__(
@@ -69,10 +69,10 @@ class Proposals:
         now_s: Callable[[], float],
         leader_address: Callable[[], str],
         wait_s: Callable[[Command], float],
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
         is_watched: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self.clients_max = clients_max
+        self.limits_of = limits_of
         self.machine: Final = machine
         self.recalls = recalls
         self.propose: Final = propose
@@ -124,7 +124,8 @@ class Proposals:
                 if caller is None:
                     check_stated(command.caller)
                 else:
-                    limit = self.clients_max if self.machine.format >= TOKEN_CLIENTS_FORMAT else 0
+                    has_limit = self.machine.format >= TOKEN_CLIENTS_FORMAT
+                    limit = self.limits_of(caller).clients if has_limit else 0
                     command, payload = as_token(command, caller, limit)
                 check(command)
                 if is_grant := type(command.op) in _GRANTS:

@@ -34,6 +34,7 @@ from nokv.server.datadir import NodeFile
 from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
 from nokv.server.net.turns import Turns
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.delegation_recalls import Recalls
@@ -59,7 +60,7 @@ from nokv.types.commands import (
     is_shrinking,
 )
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
-from nokv.types.limits import BATCH_MAX, LEASES_MAX, SESSIONS_PER_TOKEN_MAX, UINT63_MAX
+from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
@@ -199,7 +200,7 @@ class Service:
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
         shard: int = 0,
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
         self._shard = shard
         self._sealer = Sealer(identity.cluster.worker_token)
@@ -222,7 +223,7 @@ class Service:
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.freshness = Freshness(now_s)
-        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s, clients_max)
+        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s, limits_of)
         self.proposals: Final = Proposals(
             port.machine,
             self.recalls,
@@ -230,10 +231,10 @@ class Service:
             now_s,
             self.leader_address,
             self._wait_s,
-            clients_max,
+            limits_of,
             watches.has_root,
         )
-        self.shares: Final = Shares(now_s, _later, lambda: port.between_entries)
+        self.shares: Final = Shares(now_s, _later, lambda: port.between_entries, limits_of)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0

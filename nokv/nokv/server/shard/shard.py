@@ -206,6 +206,7 @@ class Shard:
         """
         self.role = Role.FOLLOWER
         self.stopping = False
+        self.tokens: Final = self._make_tokens()
         self.service: Final = self._make_service()
         self.driver: Final = Driver(self.group, self.network)
         self.rpc: Final = self._make_rpc()
@@ -247,13 +248,16 @@ class Shard:
         self.rpc.pass_on = sender.pass_client_on
         self.rpc.refusal = partial(refusal, data_dir)
 
-    def _make_rpc(self) -> RpcServer:
+    def _make_tokens(self) -> Tokens:
         config, shard = self.config, self.number
         self._own_node = OwnNode(
             config.rpc.listen, self.identity, lambda: self.tls and self.tls.client, "nokv shard"
         )
         ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
-        self.tokens = Tokens(ask, self.now_s, config.auth.clients_max)
+        return Tokens(ask, self.now_s, config.auth.clients_max)
+
+    def _make_rpc(self) -> RpcServer:
+        config, shard = self.config, self.number
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.shares = self.port.shares = self.watches.shares = self.service.shares
         server.requires_auth = config.auth.required
@@ -264,7 +268,9 @@ class Shard:
         ages = SessionAges(machine.live_sessions())
         self.digests = Digests(self.port, self._channel_end, self.now_s)
         self.backups = BackupImages(self.kv, node_of(self.identity.node), self.now_s)
-        self.watches = Watches(machine, lambda: self.port.between_entries)
+        self.watches = Watches(
+            machine, lambda: self.port.between_entries, limits_of=self.tokens.limits_of
+        )
         self.duties = LeaderDuties(
             machine=machine,
             ages=ages,
@@ -293,7 +299,7 @@ class Shard:
             watches=self.watches,
             gc=GcRequests(self.config.worker.grace_ms * 1_000_000, self.now_s),
             shard=self.number,
-            clients_max=self.config.auth.clients_max,
+            limits_of=self.tokens.limits_of,
             build=build_version(),
             now_s=self.now_s,
             wall_ns=self._clock.wall_ns,

@@ -61,6 +61,7 @@ TOKEN_NAME_PREFIX = b"token-name/"
 TOKEN_END_PREFIX = b"token-end/"
 TOKEN_SESSION_PREFIX = b"token-session/"
 TOKEN_HEIRS_PREFIX = b"token-heirs/"
+TOKEN_LIMITS_PREFIX = b"token-limits/"
 NAMED_PREFIX = b"named/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
@@ -281,6 +282,11 @@ def token_session(number: int, session_id: int) -> bytes:
 def token_heirs(number: int) -> bytes:
     """Return the META key of the ids of a token's heirs, 8 bytes each, the oldest first."""
     return TOKEN_HEIRS_PREFIX + pack(number)
+
+
+def token_limits(number: int) -> bytes:
+    """Return the META key of a token's own limits."""
+    return TOKEN_LIMITS_PREFIX + pack(number)
 
 
 def named(session_id: int, upload: int) -> bytes:

@@ -18,6 +18,7 @@ from nokv.server.net import fair_share
 from nokv.server.net.fair_share import Share, Shares
 from nokv.types.commands import Command, LeaseUploads, Mkdir
 from nokv.types.reads import StatFs
+from nokv.types.tokens import TokenLimits
 from nokv.types.values import Caller, Grant
 from nokv.wire.codec import decode_command, encode_command
 from nokv.wire.rpc import Ping, Propose, Query
@@ -94,6 +95,17 @@ def test_a_token_has_all_time_alone_and_leaves_half_to_others(kinds: str, cost_s
     seconds = process.now_s - begun_s
     assert process.done[None] * 0.001 > seconds / 2
     assert process.done[GREEDY] * cost_s > seconds / 5
+
+
+@pytest.mark.parametrize("percent", [5, 60])
+def test_a_token_may_have_another_share(percent: int) -> None:
+    process = Process()
+    limits = TokenLimits(1, percent)
+    process.shares = Shares(lambda: process.now_s, process.later, lambda: True, lambda _: limits)
+    process.flood("read", 0.001)
+    process.send(None, "read", 0.001)
+    process.run(2)
+    assert process.done[GREEDY] / 20 == pytest.approx(percent, rel=0.1)
 
 
 def test_another_token_gets_as_much_with_one_request_at_a_time() -> None:

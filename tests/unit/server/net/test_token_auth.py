@@ -33,7 +33,15 @@ from nokv.types.commands import Command, Mkdir, OpenSession, Symlink
 from nokv.types.delegations import Delegate
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import GetAttr
-from nokv.types.tokens import SECRET_PREFIX, GetTokens, ListTokens, Token, TokensReply, hash_secret
+from nokv.types.tokens import (
+    SECRET_PREFIX,
+    GetTokens,
+    ListTokens,
+    Token,
+    TokenLimits,
+    TokensReply,
+    hash_secret,
+)
 from nokv.types.values import At, Caller, Grant, Marks
 from nokv.wire import rpc
 from nokv.wire.codec import command_codec
@@ -160,7 +168,7 @@ async def test_the_node_replaces_the_caller() -> None:
 @in_loop
 async def test_recalls_name_only_what_the_token_covers() -> None:
     async with with_token() as (running, operator, secret):
-        running.recalls.clients_max = 1
+        running.recalls.limits_of = lambda _: TokenLimits(1)
         connection, other = await greeted(running, secret), await greeted(running, "")
         for number, path in enumerate(("/a/w", "/a/hidden")):
             attr = await operator.stat(path)
