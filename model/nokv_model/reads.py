@@ -482,7 +482,8 @@ def _sessions(state: State, cluster_ns: int, read: r.ListSessions) -> r.Sessions
             last = reply.consumed[-1][1]
             cut = last if state.sessions[number].published(last) else 0
             break
-    return r.SessionsReply(tuple(page), len(page) < len(numbers), cluster_ns, cut)
+    more = len(page) < len(numbers)
+    return r.SessionsReply(tuple(page), more, cluster_ns, cut, state.owner_epochs[-1])
 
 
 def _events(

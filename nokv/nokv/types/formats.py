@@ -216,6 +216,9 @@ FIND_IMPORTED_FORMAT: Final = 25
 TOKEN_LIMITS_FORMAT: Final = 25
 """From this format on, a token can have its own limits."""
 
+SESSION_INDEX_FORMAT: Final = 25
+"""From this format on, read versions and leases have indexes, and tokens' sessions are counted."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -518,6 +518,8 @@ class SessionsReply(Lenient, frozen=True, tag=10):
     above: int = 0
     """If not 0, the last session has more published uploads beyond this one. Request them with its
     id and this number."""
+    owner_epoch: int = 0
+    """The upper half of the ids of new sessions. Any other session comes from a backup."""
 
 
 class DroppedObject(Lenient, frozen=True):

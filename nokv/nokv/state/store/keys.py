@@ -44,6 +44,8 @@ GRAFT_PREFIX = b"graft/"
 KEPT_PREFIX = b"kept/"
 PACK_PREFIX = b"pack/"
 LIVE_PREFIX = b"live/"
+READING_PREFIX = b"reading/"
+LEASED_PREFIX = b"leased/"
 MERGED_PREFIX = b"merged/"
 CHANGED_PREFIX = b"changed/"
 SESSION_PIN_PREFIX = b"session-pin/"
@@ -60,6 +62,7 @@ TOKEN_PREFIX = b"token/"
 TOKEN_NAME_PREFIX = b"token-name/"
 TOKEN_END_PREFIX = b"token-end/"
 TOKEN_SESSION_PREFIX = b"token-session/"
+TOKEN_COUNT_PREFIX = b"token-count/"
 TOKEN_HEIRS_PREFIX = b"token-heirs/"
 TOKEN_LIMITS_PREFIX = b"token-limits/"
 NAMED_PREFIX = b"named/"
@@ -277,6 +280,11 @@ def token_end(until_cluster_ns: int, number: int) -> bytes:
 def token_session(number: int, session_id: int) -> bytes:
     """Return the META key that lists a live session by its token."""
     return TOKEN_SESSION_PREFIX + pack2(number, session_id)
+
+
+def token_count(number: int) -> bytes:
+    """Return the META key that counts a token's live sessions."""
+    return TOKEN_COUNT_PREFIX + pack(number)
 
 
 def token_heirs(number: int) -> bytes:
