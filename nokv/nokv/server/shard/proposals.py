@@ -255,7 +255,9 @@ class _Batch:
             return False
         result = result_codec.decode(outcome.result)
         if result.code == Delegated.code:
-            recalls.hold(result.version, self._wait(position, self._again, command, payload))
+            turn, again = self._turns[position], self._wait(position, self._again, command, payload)
+            turn.holds += 1
+            recalls.hold(result.version, again, is_repeated=turn.holds > 1)
         return result.code == Delegated.code
 
     def _again(self, position: int, command: Command, payload: bytes) -> None:
