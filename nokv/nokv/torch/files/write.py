@@ -21,8 +21,8 @@ FORMAT_VERSION: Final = "1.0.0"
 """The version of torch's format that the files have."""
 
 EARLIER_FILES_MAX: Final = 16
-"""Files of the last checkpoint in which a rank looks for its tensors. Another rank writes a
-replicated tensor if the number of ranks changes."""
+"""Files of the last checkpoint in which a rank looks for its tensors if the number of ranks has
+changed, because another rank then writes a replicated tensor. Otherwise it opens only its own."""
 
 
 class File(NamedTuple):
@@ -40,7 +40,7 @@ def plan_files(fs: Client, directory: str, last: str | None, ranks: int) -> list
     if last is not None:
         with suppress(NotFound):
             count = sum(name.endswith("_0.distcp") for name in fs.listdir(last))
-    near = range(min(count, EARLIER_FILES_MAX))
+    near = range(1 if count == ranks else min(count, EARLIER_FILES_MAX))
     return [
         File(directory, file_of(rank), [f"{last}/{file_of((rank + one) % count)}" for one in near])
         for rank in range(ranks)
