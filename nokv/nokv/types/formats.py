@@ -207,6 +207,12 @@ HISTORY_FORMAT: Final = 25
 MOVE_INLINE_FORMAT: Final = 25
 """From this format on, the worker moves inline bytes above `inline_max` to the object store."""
 
+SIGN_READS_FORMAT: Final = 25
+"""From this format on, every node's signer answers `SignReads`."""
+
+MANIFEST_FORMAT: Final = 25
+"""From this format on, the worker removes the manifests of datasets whose snapshot is gone."""
+
 DAMAGE_FORMAT: Final = 25
 """From this format on, a shard lists its damaged objects, so that no writer reuses them."""
 

@@ -225,6 +225,9 @@ TOKEN_CLIENTS_MAX = 1_000_000
 TOKEN_SESSION_TTL_NS_MAX = 60_000_000_000
 """The longest time to live of a token's session, so that its locks end soon after the token."""
 
+SIGNED_READS_MAX = 256
+"""Reads in one request to a signer."""
+
 TICKETS_MAX = 4096
 """Extents of one object that a token can read with one request."""
 

@@ -289,6 +289,13 @@ class GetForeign(Strict, frozen=True, tag=25):
     is_proxied: bool = False
 
 
+class SignReads(Strict, frozen=True, tag=180):
+    """Ask a signer for several presigned URLs, from SIGN_READS_FORMAT on. Reply: SignedReads."""
+
+    reads: tuple[GetObject | GetForeign, ...]
+    """At most SIGNED_READS_MAX, with TICKETS_MAX tickets together."""
+
+
 class GetStream(Strict, frozen=True, tag=26):
     """Return the progress of continuous backup, from state format 21 on. Reply: StreamStatus."""
 
@@ -363,6 +370,7 @@ RequestBody = (
     | GetObject
     | PutObject
     | GetForeign
+    | SignReads
     | GetStream
     | ReportStream
     | ReadLog
@@ -658,6 +666,13 @@ class ObjectReply(Lenient, frozen=True, tag=23):
     """If there are such: the node has verified the others, and these are the sums of `data`."""
 
 
+class SignedReads(Lenient, frozen=True, tag=180):
+    """A presigned URL for each read."""
+
+    addresses: tuple[ObjectReply | None, ...]
+    """None: send this read by itself, to get its bytes or its error."""
+
+
 class StoreReply(Lenient, frozen=True, tag=22):
     """How a client with a token reaches the store."""
 
@@ -739,6 +754,7 @@ ResponseBody = (
     | RecallsReply
     | StoreReply
     | ObjectReply
+    | SignedReads
     | StreamStatus
     | LogPage
     | ImageOpened

@@ -13,11 +13,13 @@ import logging
 import random
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from nokv.client.cluster.node_routing import PASSING, READ_ATTEMPT_S, Router
 from nokv.client.cluster.nodes import Node
+from nokv.client.cluster.signed_batches import Batches
 from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     Forbidden,
@@ -34,7 +36,9 @@ from nokv.objects.retry import RetryingStore
 from nokv.objects.s3.bucket_urls import is_protected
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Part
+from nokv.types.formats import SIGN_READS_FORMAT
 from nokv.types.sources import decode_foreign
+from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
@@ -79,6 +83,10 @@ class SignerLink:
         self._router = router
         self._rng = rng
         self._node: Node | None = None
+        self._node_failures = 0
+        """The router's count for that node when its signer was connected."""
+        self._failed: set[Node] = set()
+        """The nodes whose signers could not be connected since the last success."""
         self._connection: RpcConnection | None = None
         self._opening: asyncio.Task[RpcConnection] | None = None
         self._needs_leader = False
@@ -130,23 +138,34 @@ class SignerLink:
             await self._connection.close()
 
     async def _open(self) -> RpcConnection:
+        """Try one node. The store's retries try the others, until its deadline."""
         router = self._router
-        live = [node for node in router.nodes if node.live is not None]
-        if self._needs_leader or not live:
-            leader = await router.find_leader(READ_ATTEMPT_S)
-            live = [node for node in router.nodes if node.live is leader]
-        others = [node for node in live if node is not self._node]
-        self._node = self._rng.choice(others or live or router.nodes)
-        self._connection = await router.connect_signer(self._node)
-        self._heard_s, self._failures = time.monotonic(), 0
+        if self._failed.issuperset(router.nodes):
+            self._failed.clear()
+            if not any(node.live for node in router.nodes):  # members or certificates may be new
+                await router.connection(self._rng.choice(router.nodes))
+        if self._needs_leader:
+            await router.find_leader(READ_ATTEMPT_S)
+        node = self._node = min(router.nodes, key=self._rank)
+        self._failed.add(node)
+        self._connection = await router.connect_signer(node)
+        self._failed.clear()
+        self._heard_s, self._failures, self._node_failures = time.monotonic(), 0, node.failures
         return self._connection
+
+    def _rank(self, node: Node) -> tuple[float, ...]:
+        """Prefer a node that is known to answer. The leader has connections from all writers."""
+        leads = node.live is not None and node.live is self._router.leader
+        is_unfit = self._needs_leader and not leads
+        is_tried = node in self._failed, node is self._node
+        return is_unfit, *is_tried, node.live is None, leads, node.failures > 0, self._rng.random()
 
     def _watch(self) -> None:
         """Leave a signer that hangs, or whose node the router has given up."""
         connection, self._watching = self._connection, None
         if connection is None or self._node is None or not connection.in_flight:
             return
-        if self._node.live is None:
+        if self._node.live is None and self._node.failures not in {0, self._node_failures}:
             connection.abort()
         elif time.monotonic() - self._heard_s > self._silent_s:
             self._silent_s = min(2 * self._silent_s, PROXY_S)  # the line may be slow
@@ -164,6 +183,7 @@ class SignedStore:
     def __init__(self, router: Router, rng: random.Random) -> None:
         self._router = router
         self._link = SignerLink(router, rng)
+        self._batches = Batches(partial(self._link.call, timeout_s=PROXY_S))
         self._http: HttpClient | None = None
         self._signs_puts = False
         self._is_direct = False
@@ -195,6 +215,18 @@ class SignedStore:
             # From here, the endpoint may be another server, which would accept uploads too.
             self._is_direct = answer.status == 200 and volume.volume.encode() in bytes(answer.body)
 
+    def announce(self, part: Part) -> AbstractContextManager[object]:
+        """Let the next request to the signer ask for this part too."""
+        if not self._is_direct or self._router.format < SIGN_READS_FORMAT or part.is_masked:
+            return nullcontext()
+        found, offset, length, _ = part
+        if isinstance(found, Piece):
+            foreign = decode_foreign(found.data)
+            read = GetForeign(foreign, found.extent, found.start + offset, length)
+            return self._batches.announce(read)
+        shard = self._router.shard
+        return self._batches.announce(GetObject(shard, found, offset, length, _tickets_in(part)))
+
     async def get_part(self, name: str, part: Part) -> Data:
         """Return bytes of an object. Zeros replace those without a ticket.
 
@@ -202,8 +234,7 @@ class SignedStore:
         """
         found, offset, length = part.object, part.offset, part.length
         assert isinstance(found, StoredObject)
-        tickets = tuple(one for one in part.tickets if -one.length < one.offset - offset < length)
-        request = self._router.shard, found, offset, length, tickets
+        request = self._router.shard, found, offset, length, _tickets_in(part)
         is_proxied = part.is_masked or not self._may_go_direct()
         timeout_s = PROXY_S if is_proxied else READ_ATTEMPT_S
         reply = await self._ask(GetObject(*request, is_proxied), timeout_s)
@@ -257,6 +288,8 @@ class SignedStore:
     async def _ask(
         self, request: GetObject | GetForeign | PutObject, timeout_s: float
     ) -> ObjectReply:
+        if not isinstance(request, PutObject) and (found := await self._batches.take(request)):
+            return found
         return expect(await self._link.call(request, timeout_s), ObjectReply)
 
     async def _send(
@@ -315,6 +348,7 @@ class SignedStore:
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.gather(self._checking, return_exceptions=True)
+        await self._batches.close()
         await self._link.close()
         if self._http is not None:
             await self._http.close()
@@ -337,6 +371,12 @@ class RetryingSignedStore(RetryingStore):
         """Return bytes of a foreign object."""
         get = partial(self.inner.get_piece, piece, offset, length)
         return await self._retry("get", "an imported object", get, length)
+
+
+def _tickets_in(part: Part) -> tuple[Ticket, ...]:
+    return tuple(
+        one for one in part.tickets if -one.length < one.offset - part.offset < part.length
+    )
 
 
 def _http_client(url: str, authorities: bytes) -> HttpClient:

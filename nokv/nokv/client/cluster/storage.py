@@ -17,7 +17,7 @@ from nokv.objects.retry import Outcomes, RetryPolicy
 from nokv.objects.stores.open import open_store
 from nokv.objects.transfer.foreign_pieces import GetPiece, Piece
 from nokv.objects.transfer.hedging import Hedging
-from nokv.objects.transfer.read import GetPart
+from nokv.objects.transfer.read import Announce, GetPart
 from nokv.objects.transfer.read_ahead import ReadAhead
 from nokv.objects.volume_marker import await_volume
 from nokv.types.reads import VolumeReply
@@ -93,6 +93,10 @@ class Storage:
     def get_part(self, router: Router) -> GetPart | None:
         """Return how a token reads, after `signed_store`; None if the client has a store."""
         return self._signed[router].get_part if router in self._signed else None
+
+    def announce(self, router: Router) -> Announce | None:
+        """Return how a token announces its reads; None as for `get_part`."""
+        return self._signed[router].inner.announce if router in self._signed else None
 
     def get_piece(self, router: Router, load: LoadSources) -> GetPiece:
         """Return how foreign objects are read: as by `get_part`, or with this process's keys."""

@@ -99,6 +99,7 @@ from nokv.wire.rpc import (
     ResultsReply,
     Role,
     RunGc,
+    SignReads,
     Status,
     StatusReply,
     StreamUpkeep,
@@ -359,7 +360,7 @@ class Service:
             if leads and not self._duties.active:
                 raise NotReady("this node was just elected and is not ready to lead yet")
             self._membership.handle(call, body, leads=leads, leader=self.leader_address())
-        elif isinstance(body, OpenStore | GetObject | GetForeign | PutObject):
+        elif isinstance(body, OpenStore | GetObject | GetForeign | SignReads | PutObject):
             raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
