@@ -188,6 +188,8 @@ class Router:
         """With a token, once a node has answered: its user and grant."""
         self.token_end_ns = 0
         """The cluster time at which that token expires, or 0."""
+        self.is_lazy = False
+        """Whether `KnownCluster` has replaced the first hello. Only a request then connects."""
         self.credential = Credential(token)
         self._agent = agent
         self.tls, self._renew_tls = tls, renew_tls
@@ -230,6 +232,8 @@ class Router:
             Forbidden: the cluster has another token.
         """
         loop = self._loop = asyncio.get_running_loop()
+        if self.is_lazy:
+            return
         began = loop.time()
         end = began + timeout_s
         attempt, tls_failed_s = 0, math.inf
@@ -428,6 +432,8 @@ class Router:
         connection.on_silence = partial(self._suspect, node, connection)
         connection.on_news = partial(self._take_news, connection)
         self._take_news(connection)
+        if self.is_lazy and self._watch is None:
+            self._watch = asyncio.create_task(self._stay_connected(), name="nokv-router-watch")
         return connection
 
     def _take_hello(self, reply: HelloReply) -> None:
