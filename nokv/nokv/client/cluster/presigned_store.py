@@ -29,6 +29,7 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
     Overloaded,
+    WrongCluster,
 )
 from nokv.objects.interface import LIST_NAMES_MAX, Data
 from nokv.objects.layout import sums_of
@@ -73,6 +74,9 @@ RECHECK_S: Final = 5.0
 UNREACHED_S: Final = 60.0
 """How long the node proxies the bytes of a source whose host has not answered this client."""
 
+_PASSING: Final = (*PASSING, WrongCluster)
+"""Another cluster may have taken the address of a node to which the router is not connected."""
+
 _BUSY: Final = frozenset({408, 409, 429, 503})
 
 
@@ -109,7 +113,7 @@ class SignerLink:
                 self._heard_s = time.monotonic()
                 self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)
             reply = await connection.call(body, timeout_s=timeout_s)
-        except PASSING as error:
+        except _PASSING as error:
             self._router.check_token()
             if isinstance(error, NotLeader) and connection is not None and not connection.closed:
                 self._needs_leader = True
