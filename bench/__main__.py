@@ -42,6 +42,7 @@ from bench import console, features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
 from bench.data import exports, gateway, imports, s3_clients, tokens
 from bench.fleet import data as fleet_data
+from bench.fleet import nodes as fleet_nodes
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
@@ -99,6 +100,8 @@ GROUPS: Final = {
     "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),
     "scale": Group(scale.run, 1.0, 1),
+    "fleet-nodes": Group(fleet_nodes.run, 1.0, 1),
+    "fleet-idle": Group(fleet_nodes.idle, 1.0),
     "fleet-data": Group(fleet_data.run, 1.0, 1),
     "console": Group(console.run, 1.0),
     "exports": Group(exports.run, 1.0),
@@ -106,6 +109,7 @@ GROUPS: Final = {
 ALIASES: Final = {
     "original": [*rust_workloads.METADATA, *rust_workloads.BODIES],
     "creates": ["mdtest-easy", "mdtest-hard"],
+    "fleet": ["fleet-nodes", "fleet-idle", "fleet-data"],
     "serial": ["commands"],
     "stat": ["artifact-index-lookup", "metadata-concurrent-read"],
     "bodies": ["checkpoint-publish", "training-read"],
@@ -173,7 +177,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
     _check(parser, given)
     asked = given.groups or [
-        name for name in GROUPS if name not in {"checkpoints", "dlio", "fleet-data", "scale"}
+        name for name in GROUPS if name not in {"checkpoints", "dlio", "scale", *ALIASES["fleet"]}
     ]
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):

@@ -168,7 +168,7 @@ def connect(
         InvalidArgument: immediately if another argument is wrong.
         Unavailable: immediately if the cluster of `nokv up` is stopped; when connecting if no node
             answers in time.
-        Overloaded: when connecting, if all nodes have their maximum number of connections.
+        Overloaded: when connecting, if no node has room for this client before the deadline.
         TokenRefused: when connecting or later, if the token is unknown or has ended.
         WrongCluster: when connecting, if the nodes belong to another cluster.
         NotSupported: when connecting with `root`, if the cluster's state format lacks it.

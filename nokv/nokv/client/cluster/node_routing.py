@@ -306,7 +306,7 @@ class Router:
         return made
 
     def connect_to_all(self) -> None:
-        """From now on, keep a connection to every node."""
+        """From now on, keep a connection to every node, so that a failover needs no handshake."""
         if not self._wants_all:
             self._wants_all = True
             self._open_all(self.nodes)
@@ -509,12 +509,14 @@ class Router:
         if self.volume is not None:
             self._home = next((node for node in tasks if node.live), None)
             await self._drop_attempts(head_start_s)
-        ended = (
-            (node, task.exception())
-            for node, task in tasks.items()
-            if task.done() and not task.cancelled()
-        )
-        return {node.address: error for node, error in ended if isinstance(error, NokvError)}
+        errors = {}
+        for node, task in tasks.items():
+            try:
+                if task.done() and not task.cancelled():
+                    task.result()
+            except NokvError as error:
+                errors[node.address] = error
+        return errors
 
     async def _drop_attempts(self, wait_s: float) -> None:
         """Give up the slower nodes. Try the addresses that the cluster does not advertise instead.

@@ -52,6 +52,9 @@ DRIFT_PARTS: Final = 1000
 """... and a thousandth of that time earlier, which exceeds the drift between two clocks."""
 
 RENEWALS_PER_TTL: Final = 6
+STANDBY_S: Final = 10.0, 30.0
+"""At a random age in this range, a session connects to all nodes. After an election, the handshakes
+of thousands of clients would take longer than their sessions last."""
 LEASE_POLL_S: Final = 1.0
 """Interval of renewals while a read lease waits to be applied."""
 
@@ -183,7 +186,10 @@ class Session:
 
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
+        standby_ns = self._clock_ns() + 1e9 * self._rng.uniform(*STANDBY_S)
         while self.valid:
+            if self._clock_ns() >= standby_ns:
+                self._router.connect_to_all()
             pause_s = (
                 min(interval_s, LEASE_POLL_S)
                 if self.read_versions.waiting_for_lease

@@ -33,8 +33,8 @@ from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
 from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
-from nokv.server.net.turns import Turns
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
+from nokv.server.net.turns import Turns
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.delegation_recalls import Recalls

@@ -26,7 +26,7 @@ from nokv.server.config import RpcConfig
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
-from nokv.wire.rpc import Consistency, Query
+from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Query
 
 SHORT = ClientConfig(deadline_s=0.5)
 
@@ -366,5 +366,78 @@ def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
             dropped = nodes.Node(running.addresses.split(",")[0])
             connection = await fs.core.router.connection(dropped)
         assert connection.closed
+
+    asyncio.run(main())
+
+
+def test_readers_of_a_snapshot_use_one_random_node_each(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "HEAD_START_S", 60)
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.snapshots.create("/", "s")
+            used = set()
+            for seed in range(8):
+                async with running.connect(rng=random.Random(seed)) as reader:
+                    view = reader.at("s")
+                    for _ in range(node_routing.FOLLOWER_READS + 1):
+                        await view.stat("/")
+                    (node,) = [one for one in reader.core.router.nodes if one.live or one.opening]
+                    used.add(node.number)
+            assert used == {1, 2, 3}
+
+    asyncio.run(main())
+
+
+def test_an_idle_client_follows_when_all_its_nodes_are_replaced() -> None:
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            for number in (2, 3):
+                (old,), new = running.nodes, Node(running, number)
+                await new.start()
+                running.nodes.append(new)
+                old.server.announce(old.hello(Hello(PROTOCOL)))
+                running.nodes, running.leader = [new], new
+                await old.stop()
+                await _until(lambda new=new: any(one.greeted for one in new.server.connections))
+            await fs.mkdir("/a")
+
+    asyncio.run(main())
+
+
+def test_a_slow_leader_keeps_its_connection_while_reads_go_elsewhere(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "PING_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(node_routing, "PINGS_MAX", 10_000)
+    monkeypatch.setattr(node_routing, "READ_ATTEMPT_S", 3600)
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.mkdir("/a")
+            before, (far,) = fs.core.router.leader, running.leader.server.connections
+            far._transport.pause_reading()
+            await fs.stat("/a")
+            far._transport.resume_reading()
+            await fs.mkdir("/b")
+            assert fs.core.router.leader is before
+
+    asyncio.run(main())
+
+
+def test_refused_reads_ask_again_one_at_a_time() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            refused = []
+
+            def refuse(_node: Node, query: Query) -> None:
+                refused.append(query)
+                raise Overloaded("busy")
+
+            running.on_read = refuse
+            reads = asyncio.gather(*(fs.stat("/") for _ in range(100)))
+            await _until(lambda: fs.core.router.throttle.gap_s > 0.1)
+            running.on_read = None
+            await reads
+            assert len(refused) < 150
+            assert not fs.core.router.throttle.gap_s
 
     asyncio.run(main())
