@@ -13,8 +13,12 @@ from tests.machine.world import ROOT, internal
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types import tokens as t
+from nokv.types.certificates import (
+    ListRevoked,
+    RevokeCertificate,
+)
 from nokv.types.diffs import Diff, History
-from nokv.types.formats import RENEWAL_FORMAT, TOKEN_LIMITS_FORMAT
+from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, TOKEN_LIMITS_FORMAT
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
 
@@ -58,6 +62,13 @@ class OperatorMachine(NamespaceMachine):
             first, last = (draw.often([one.digest for one in known], DIGESTS) for _ in range(2))
             op, caller = t.ContinueToken(first, last), draw.one(known).caller
             self.queue(draw, "ContinueToken", c.Command(c.COMMAND_FORMAT, 0, 0, 0, caller, op))
+
+    @rule
+    def revoke_certificate(self, draw: Drawing) -> None:
+        if self.world.model.state.format >= REVOKED_FORMAT:
+            serial = draw.often(("", "", "0", "a1"), ("01", "A", "f" * 41))
+            self._operate(draw, RevokeCertificate(draw.often(NAMES, BAD_NAMES), serial))
+            self.world.read(ROOT, ListRevoked(draw.one((0, 0, 1, -1))))
 
     @rule
     def make_scope(self, draw: Drawing) -> None:

@@ -326,10 +326,15 @@ def test_a_ticket_counts_for_one_token_object_and_range(volume: Volume) -> None:
                 await one.signer.call(Status())
             with pytest.raises(BadRequest):
                 await one.fs.core.router.call_leader(good, 5.0)
-            for secret in (b"", volume.cluster.folder.token.encode()):
+            for secret in (b"", b"a wrong admin secret"):
                 hello, tls = hello_with(secret, "", ""), one.fs.core.router.tls
                 with pytest.raises(Forbidden):
                     await RpcConnection.connect(one.signer.address, hello, shard=SIGNER, tls=tls)
+            hello = hello_with(volume.cluster.folder.token.encode(), "", "")
+            operator = await RpcConnection.connect(one.signer.address, hello, shard=SIGNER, tls=tls)
+            with pytest.raises(Forbidden):
+                await operator.call(OpenStore())
+            await operator.close()
 
     asyncio.run(run())
 

@@ -6,6 +6,9 @@ import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from nokv.types.certificates import (
+    Revocation,
+)
 from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.reads import BackupRow, Event
@@ -277,6 +280,7 @@ class State:
     damaged: tuple[int, ...] = ()
     sources: dict[int, Source] = field(default_factory=dict)
     tokens: dict[int, Token] = field(default_factory=dict)
+    revocations: tuple[Revocation, ...] = ()
     token_limits: dict[int, TokenLimits] = field(default_factory=dict)
     heirs: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Token -> the tokens that continue it."""

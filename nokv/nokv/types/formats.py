@@ -225,6 +225,9 @@ TOKEN_LIMITS_FORMAT: Final = 25
 SESSION_INDEX_FORMAT: Final = 25
 """From this format on, read versions and leases have indexes, and tokens' sessions are counted."""
 
+REVOKED_FORMAT: Final = 25
+"""From this format on, client certificates can be revoked."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

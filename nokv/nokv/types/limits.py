@@ -219,6 +219,9 @@ that have subdirectories, or inodes that changed since the snapshot."""
 SESSIONS_PER_TOKEN_MAX = 128
 """Live sessions of one token in one shard, unless `--clients` or `auth.clients_max` is set."""
 
+REVOKED_MAX = 65_536
+"""Revocations of client certificates in a volume."""
+
 TOKEN_CLIENTS_MAX = 1_000_000
 """The highest value of `nokv token create --clients`."""
 

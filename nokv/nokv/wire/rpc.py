@@ -19,6 +19,7 @@ from nokv.types.streams import LogEntry, Retention, Switch
 from nokv.types.tokens import Ticket
 from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
+from nokv.wire.clients import ClientsReply, ListClients
 from nokv.wire.codec import Codec
 
 PROTOCOL = 1
@@ -59,7 +60,7 @@ class Hello(Strict, frozen=True, tag=1):
     token: bytes = b""
     """The admin secret; or with Role.CLIENT, the secret of a token (`nokv.types.tokens`)."""
     agent: str = ""
-    """The client's description of itself for the server's log; at most 255 characters."""
+    """The client's description of itself and its version; at most 255 characters."""
 
     def __repr__(self) -> str:
         """Leave the token out."""
@@ -375,6 +376,7 @@ RequestBody = (
     | ReportStream
     | ReadLog
     | OpenImage
+    | ListClients
 )
 
 
@@ -758,6 +760,7 @@ ResponseBody = (
     | StreamStatus
     | LogPage
     | ImageOpened
+    | ClientsReply
     | ErrorReply
 )
 

@@ -26,7 +26,10 @@ def add_status(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_cluster(parser)
     add_node(parser)
-    add_flag(parser, "--json", "print one JSON object per node")
+    add_flag(
+        parser, "--clients", "show the connected clients, busiest first; needs the admin secret"
+    )
+    add_flag(parser, "--json", "print one JSON object per node, or per client")
     parser.set_defaults(run=_status)
 
 
@@ -45,10 +48,14 @@ def lacks_space(one: NodeStatus) -> str:
 
 
 def _status(options: argparse.Namespace) -> int:
+    if options.dir is not None and options.cluster:
+        raise UsageError("give --cluster or --dir, not both")
+    if options.clients:
+        from nokv.cli.admin.status_clients import show_clients
+
+        return show_clients(options)
     if options.dir is None:
         cluster, cluster_id = find_cluster(options)
-    elif options.cluster:
-        raise UsageError("give --cluster or --dir, not both")
     else:
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)
     ok = asyncio.run(
@@ -141,7 +148,7 @@ def _row(one: NodeStatus) -> tuple[str, ...]:
 
 def table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
     """Return a table as text, with aligned columns."""
-    full = [r for r in rows if any(r[3:])]
+    full = [r for r in rows if len(r) <= 3 or any(r[3:])]
     widths = [max(len(row[i]) for row in [head, *full]) for i in range(len(head))]
     lines = [
         "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))

@@ -31,6 +31,7 @@ from nokv.errors import (
 from nokv.kv.errors import StoreFailed
 from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
+from nokv.server.net.clients import Clients
 from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
@@ -51,6 +52,9 @@ from nokv.server.shard.route_changes import WayChanges
 from nokv.server.shard.session_expiry import SessionAges
 from nokv.server.shard.streaming import Streaming
 from nokv.server.shard.watches.streams import Watches
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.commands import (
     INTERNAL_OPS,
     OPERATOR_OPS,
@@ -66,6 +70,7 @@ from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
 from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
+from nokv.wire.clients import ListClients
 from nokv.wire.codec import decode_command
 from nokv.wire.rpc import (
     PROTOCOL,
@@ -236,6 +241,7 @@ class Service:
             watches.has_root,
         )
         self.shares: Final = Shares(now_s, _later, lambda: port.between_entries, limits_of)
+        self.clients: Final = Clients(now_s)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -342,6 +348,8 @@ class Service:
             self._reads.append((call, body))
         elif isinstance(body, Status):
             call.answer(self.status() if caller is None else public_status(self.status()))
+        elif isinstance(body, ListClients):
+            call.answer(self.clients.page(body, call.connection))
         elif isinstance(body, MakeDigest):
             self._make_digest(call, body)
         elif isinstance(body, OpenBackup | ReadBackup | CloseBackup):
@@ -509,6 +517,8 @@ class Service:
                 raise Forbidden("only a session's own client or the cluster may end it")
         if call.role == Role.CLIENT and type(op) in OPERATOR_OPS:
             raise for_operators(type(op).__name__)
+        if isinstance(op, RevokeCertificate):
+            self.clients.check_other(call.connection, (op.name, op.serial))
         if isinstance(op, AfterCopy):
             # A token must not shift the timestamps of other users.
             ahead_ns = CLOCKS_APART_NS if call.connection.caller is None else 10**9

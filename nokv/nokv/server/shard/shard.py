@@ -44,6 +44,7 @@ from nokv.server.datadir import (
 )
 from nokv.server.net.handoff import HandoffReceiver, HandoffSender, Port, report
 from nokv.server.net.own_node import OwnNode
+from nokv.server.net.revoked_file import RevokedFile
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.backups import BackupImages
@@ -65,6 +66,7 @@ from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import LockOutcome
 from nokv.types.shards import NODE_MAX, node_of
 from nokv.wire.address import format_address, parse_address
+from nokv.wire.rpc import SIGNER
 from nokv_replication import (
     ConfigurationError,
     Group,
@@ -245,7 +247,12 @@ class Shard:
         )
         sender.password_bytes = len(self.network.password)
         self.network.pass_on = sender.pass_peer_on
-        self.rpc.pass_on = sender.pass_client_on
+
+        def pass_on(shard: int, fd: int, first: bytes) -> bool:
+            self.service.clients.has_signer |= shard == SIGNER
+            return sender.pass_client_on(shard, fd, first)
+
+        self.rpc.pass_on = pass_on
         self.rpc.refusal = partial(refusal, data_dir)
 
     def _make_tokens(self) -> Tokens:
@@ -260,8 +267,15 @@ class Shard:
         config, shard = self.config, self.number
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.shares = self.port.shares = self.watches.shares = self.service.shares
+        server.clients = self.service.clients
+        self._revoked = RevokedFile(Path(config.data_dir), server.clients)
+        self._follow_revocations()
         server.requires_auth = config.auth.required
         return server
+
+    def _follow_revocations(self) -> None:
+        if not self.number:
+            self._revoked.follow(self.port.machine.revocations)
 
     def _make_service(self) -> Service:
         machine = self.port.machine
@@ -326,6 +340,7 @@ class Shard:
         Raises OSError if an address is taken.
         """
         await self.driver.start()
+        self._revoked.watch()
         address = self.config.rpc.listen
         if self.number:
             self._open_handoff_receiver()
@@ -409,6 +424,7 @@ class Shard:
 
     async def close(self) -> None:
         """Commit the state and close the data directory."""
+        self._revoked.close()
         for timer in self._timers:
             timer.cancel()
         if self._handoff is not None:
@@ -498,6 +514,7 @@ class Shard:
         self.backups.close_all()
         self.service.streaming.images.close_all()
         self.digests.state_replaced()
+        self._follow_revocations()
         self.watches.state_replaced()
         self._loop.call_soon(self.service.read_turns.resume)
         position = machine.applied()
@@ -506,6 +523,7 @@ class Shard:
 
     def applied(self) -> None:
         """Wake watches, holders of recalled directories and waiting reads after each entry."""
+        self._follow_revocations()
         self.watches.applied()
         self.service.streaming.applied()
         self.service.recalls.applied()

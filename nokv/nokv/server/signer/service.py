@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -26,6 +27,7 @@ from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.read_tickets import Sealer, covered
 from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.net.clients import Clients
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import Call
 from nokv.server.signer.sources import SignerSources
@@ -35,6 +37,7 @@ from nokv.types.limits import BLOCK_BYTES, SIGNED_READS_MAX, SUM_BYTES, TICKETS_
 from nokv.types.reads import SessionsReply
 from nokv.types.shards import SHARDS_MAX, node_of
 from nokv.types.tokens import NamedReply
+from nokv.wire.clients import ListClients
 from nokv.wire.rpc import (
     PROTOCOL,
     GetForeign,
@@ -68,11 +71,12 @@ _Request: TypeAlias = OpenStore | GetObject | GetForeign | SignReads | PutObject
 
 
 class SignerService:
-    """The `Handler` of the signer's connections. Only tokens are admitted."""
+    """The `Handler` of the signer's connections. It serves tokens, and lists them to operators."""
 
     def __init__(
         self, config: NodeConfig, identity: NodeFile, store: SignerStore, node: OwnNode
     ) -> None:
+        self.clients: Final = Clients(time.monotonic)
         self._identity = identity
         self._volume = identity.cluster.volume.volume
         self._store = store
@@ -99,13 +103,19 @@ class SignerService:
         cluster = self._identity.cluster.cluster
         if hello.protocol != PROTOCOL or hello.cluster not in ("", cluster):
             raise WrongCluster(f"this is cluster {cluster}, with protocol {PROTOCOL}")
-        if hello.role != Role.CLIENT or not is_scoped(hello.token):
+        secret = self._identity.cluster.worker_token.encode()
+        is_operator = hello.role == Role.ADMIN and hmac.compare_digest(hello.token, secret)
+        if not is_operator and (hello.role != Role.CLIENT or not is_scoped(hello.token)):
             raise Forbidden("the signer serves only tokens")
         return HelloReply(PROTOCOL, cluster, node_of(self._identity.node), "", (), None)
 
     def handle(self, call: Call, body: RequestBody) -> None:
         """Begin to answer a request."""
-        assert call.connection.caller is not None, "a connection without a token"
+        if call.connection.caller is None:
+            if not isinstance(body, ListClients):
+                raise Forbidden("the signer serves only tokens")
+            call.answer(self.clients.page(body, call.connection))
+            return
         if not isinstance(body, _Request):
             raise BadRequest(f"the signer does not answer {type(body).__name__}")
         work = self._answer(call, call.connection.caller.token, body)

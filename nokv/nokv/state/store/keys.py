@@ -66,6 +66,8 @@ TOKEN_COUNT_PREFIX = b"token-count/"
 TOKEN_HEIRS_PREFIX = b"token-heirs/"
 TOKEN_LIMITS_PREFIX = b"token-limits/"
 NAMED_PREFIX = b"named/"
+REVOKED_PREFIX = b"revoked/"
+REVOKED_NAME_PREFIX = b"revoked-name/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
 DAMAGED = b"damaged"
@@ -295,6 +297,16 @@ def token_heirs(number: int) -> bytes:
 def token_limits(number: int) -> bytes:
     """Return the META key of a token's own limits."""
     return TOKEN_LIMITS_PREFIX + pack(number)
+
+
+def revoked(position: int) -> bytes:
+    """Return the META key of the revocation of a certificate."""
+    return REVOKED_PREFIX + pack(position)
+
+
+def revoked_name(name: str, serial: str) -> bytes:
+    """Return the META key that lists a revocation by what it revokes."""
+    return REVOKED_NAME_PREFIX + f"{name}:{serial}".encode()
 
 
 def named(session_id: int, upload: int) -> bytes:
