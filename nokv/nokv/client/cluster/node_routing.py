@@ -361,7 +361,7 @@ class Router:
         if (refusal := self.credential.refusal) is not None:
             raise refusal.reworded()
 
-    async def _connect(self, node: Node, shard: int) -> RpcConnection:
+    async def _connect(self, node: Node, shard: int, *, is_reread: bool = False) -> RpcConnection:
         credential, secret = self.credential, self.credential.secret
         try:
             connection = await RpcConnection.connect(
@@ -376,7 +376,12 @@ class Router:
         except TokenRefused as error:
             if not self.cluster:  # the node may be of another cluster
                 raise
-            raise credential.note(secret, error) from None
+            if error.remedy is not Remedy.NEW_CERTIFICATE:
+                raise credential.note(secret, error) from None
+            if is_reread:
+                raise credential.refuse(secret, error) from None
+            await self._read_certificate()
+            return await self._connect(node, shard, is_reread=True)
         credential.add(connection)
         return connection
 

@@ -37,6 +37,7 @@ from nokv.errors import (
 )
 from nokv.monitoring.exposition import Histogram
 from nokv.server.config import RpcConfig
+from nokv.server.net.clients import Clients, Rate
 from nokv.server.net.deadlines import Deadlines
 from nokv.server.net.descriptors import limits
 from nokv.server.net.fair_share import Shares
@@ -85,6 +86,9 @@ TOKEN_SHARE: Final = 4
 
 URGENT_FACTOR: Final = 2
 """The limits of open requests are so much higher for renewals, operators and the node itself."""
+
+OPERATORS_MORE: Final = 16
+"""Connections beyond the limit, so that an operator can revoke a client that has all others."""
 
 STRANGER_BYTES_MAX: Final = 64 * 1024
 """How much a TLS connection without a certificate may send before its hello is accepted."""
@@ -189,6 +193,7 @@ class RpcServer:
         self.now_s: Final = now_s
         self.tokens: Final = tokens
         """Admits the connections that show a token; None: the server refuses them."""
+        self.clients = Clients(now_s)
         self.shares: Shares | None = None
         """Limits the time for the requests of each token; None: nothing does."""
         self.requires_auth = False
@@ -367,6 +372,7 @@ class Connection(asyncio.Protocol):
         "_writing_paused",
         "caller",
         "greeted",
+        "rate",
         "role",
     )
 
@@ -389,6 +395,7 @@ class Connection(asyncio.Protocol):
         self.greeted = False
         """Whether a hello was accepted."""
         self.role: int = Role.CLIENT
+        self.rate = Rate(server.now_s())
         self._identity: Identity | None = None
         """The identity in the client's certificate; None without one."""
         self.caller: Caller | None = None
@@ -450,6 +457,7 @@ class Connection(asyncio.Protocol):
         server.strangers.pop(self, None)
         server.hellos.remove(self, self._hello_due_s)
         server.intake.forget(self)
+        server.clients.leave(self)
         if server.tokens is not None:
             server.tokens.leave(self, self._use)
         for call in self._calls:
@@ -559,6 +567,7 @@ class Connection(asyncio.Protocol):
     def _take_one(self, data: bytes, now_s: float) -> None:
         server = self._server
         server.requests_total += 1
+        self.rate.add(now_s)
         try:
             request = request_codec.decode(data)
         except BadRequest as error:
@@ -671,6 +680,7 @@ class Connection(asyncio.Protocol):
         server.strangers.pop(self, None)
         server.hellos.remove(self, self._hello_due_s)
         limit = server.config.connections_max or server.limits.served
+        limit += OPERATORS_MORE * (hello.role == Role.ADMIN)
         if len(server.connections) - len(server.strangers) > limit and hello.role != Role.WORKER:
             server.overloaded_total += 1
             message = f"this node has reached its limit of {limit} connections"
@@ -678,6 +688,7 @@ class Connection(asyncio.Protocol):
             self.dismiss(Overloaded(message, hint=hint), request.id)
             return
         try:
+            server.clients.enter(self, hello, self._transport)
             reply = server.handler.hello(hello)
             self._check_credentials(hello)
         except NokvError as error:
