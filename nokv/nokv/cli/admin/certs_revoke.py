@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
 from nokv.cli import output
-from nokv.cli.admin.status import table
 from nokv.cli.arguments import add_action, add_cluster, add_flag, filled
 from nokv.cli.connection import add_config, admin_secret, find_cluster
+from nokv.cli.output import table
 from nokv.types.certificates import plain_serial
 
 if TYPE_CHECKING:

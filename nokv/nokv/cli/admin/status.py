@@ -85,7 +85,7 @@ def _print(seen: list[NodeStatus], shard: int, *, as_json: bool) -> None:
     else:
         rows = [_row(one) for one in seen]
         head = ("node", "address", "role", "term", "version", "lag", "log", "free", "state")
-        print(table(head, rows))
+        print(output.table(head, rows))
 
 
 def _fields(one: NodeStatus) -> dict[str, Any]:
@@ -144,14 +144,3 @@ def _row(one: NodeStatus) -> tuple[str, ...]:
     sizes = (output.size(status.log_bytes), free, state)
     who = (str(status.node), one.address, status.role, str(status.term), str(status.version))
     return (*who, lag, *sizes)
-
-
-def table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
-    """Return a table as text, with aligned columns."""
-    full = [r for r in rows if len(r) <= 3 or any(r[3:])]
-    widths = [max(len(row[i]) for row in [head, *full]) for i in range(len(head))]
-    lines = [
-        "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))
-        for row in [head, *rows]
-    ]
-    return "\n".join(line.rstrip() for line in lines)

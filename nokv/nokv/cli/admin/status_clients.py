@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 from nokv import default_cluster
 from nokv.cli import output
-from nokv.cli.admin.status import table
 from nokv.cli.connection import admin_secret, find_cluster
 from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.cli.output import table
 
 if TYPE_CHECKING:
     from nokv.client.cluster.connected import ClientInfo

@@ -142,8 +142,6 @@ async def _warn_if_closed(fs: AsyncClient, path: str, info: TokenInfo) -> None:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.cli.admin.status import table
-
     found = await fs.tokens.list(ended=options.all)
     if options.json:
         for one in found:
@@ -152,7 +150,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         rows: list[tuple[str, ...]] = [
             (one.name, _user(one), _end(one) + _heirs(one), _rights(one)) for one in found
         ]
-        print(table(("name", "user", "ends", "scopes"), rows))
+        print(output.table(("name", "user", "ends", "scopes"), rows))
     else:
         output.note("there are no tokens", "create one: nokv token create")
     return 0

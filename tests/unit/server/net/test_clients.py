@@ -8,13 +8,14 @@ from unittest import mock
 
 import pytest
 from tests.unit.client.loopback import cluster
-from tests.unit.server.net.test_token_auth import in_loop
+from tests.unit.server.net.test_token_auth import greeted, in_loop
 from tests.unit.state.shard import Shard
 
 from nokv.cli.admin.status_clients import ROWS_SHOWN, report
 from nokv.client.admin import Admin
 from nokv.client.cluster.connected import Answer, merged
-from nokv.errors import NokvError, NotSupported, ResultTooLarge, TokenRefused
+from nokv.errors import NokvError, NotSupported, Overloaded, ResultTooLarge, TokenRefused
+from nokv.server.config import RpcConfig
 from nokv.server.net.clients import CLIENTS_A_PAGE, WINDOW_S, Clients, Rate
 from nokv.server.net.revoked_file import RevokedFile
 from nokv.types.certificates import Revocation, RevokeCertificate
@@ -74,6 +75,17 @@ async def test_a_revocation_needs_all_nodes_to_be_upgraded() -> None:
         with pytest.raises(NotSupported):
             await admin.revoke_certificate("a")
         assert await admin.revoked_certificates() == ()
+
+
+@in_loop
+async def test_an_operator_can_connect_to_a_full_node() -> None:
+    async with cluster(1) as running:
+        running.nodes[0].server.config = RpcConfig(listen="127.0.0.1:0", connections_max=1)
+        only = await greeted(running, "")
+        with pytest.raises(Overloaded):
+            await greeted(running, "")
+        await (await greeted(running, "secret")).close()
+        await only.close()
 
 
 def test_a_rate_forgets_earlier_requests() -> None:
