@@ -493,7 +493,7 @@ class Router:
         node.rest_until_s = now + backoff_s(node.failures + 2, self._rng)
 
     async def _connect_one(self, timeout_s: float) -> dict[str, NokvError]:
-        """Try the nodes in random order until one knows its volume. Return their errors."""
+        """Try random nodes, two at a time, until one knows its volume. Return their errors."""
         tasks: dict[Node, asyncio.Task[RpcConnection]] = {}
 
         async def wait(steps: int, step_s: float) -> None:
@@ -507,7 +507,8 @@ class Router:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for node in self._order(None):
-                    if self.volume is None and node.live is None:
+                    may_open = node.opening or sum(bool(one.opening) for one in self._nodes) < 2
+                    if self.volume is None and node.live is None and may_open:
                         tasks[node] = node.opening or self._begin_opening(node)
                         await wait(HEAD_START_STEPS, head_start_s / HEAD_START_STEPS)
                 await wait(1, CONNECT_TIMEOUT_S)
@@ -631,16 +632,18 @@ class Router:
 
     async def _find_forever(self) -> None:
         began = asyncio.get_running_loop().time()
-        attempt = 0
+        attempt, wait_s = 0, CONNECT_TIMEOUT_S
         while True:
             self.check_token()
             if self._leader is None:
                 self._leader = await self._ask_for_leader()
             if self._leader is not None:
                 try:
-                    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    async with asyncio.timeout(wait_s):
                         await self.connection(self._leader)
-                except (NokvError, TimeoutError):
+                except TimeoutError:  # if the others name it again, it is only busy
+                    self._leader, wait_s = None, QUEUE_S
+                except NokvError:
                     self._leader = None  # the others may name a dead leader until the election
                 if self.leader is not None:
                     return
