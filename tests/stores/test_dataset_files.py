@@ -17,9 +17,10 @@ from tests.stores.buckets import Bucket, volume_on
 
 import nokv
 from nokv.client.cluster import node_routing
+from nokv.client.datasets import dataset_files, local_manifests, manifest
+from nokv.client.datasets.dataset_files import DatasetFiles
 from nokv.client.sync import run_with
-from nokv.client.training import dataset_files, leases, local_manifests, manifest
-from nokv.client.training.dataset_files import DatasetFiles
+from nokv.client.training import leases
 from nokv.errors import Overloaded, PermissionDenied, SnapshotGone, TokenRefused
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.testing.request_counts import counting

@@ -93,4 +93,4 @@ from nokv.client.pieces.write import SHARED_BYTES_MIN, earlier_ranks, write_piec
 from nokv.client.sync import own_client
 from nokv.client.training import leases
 from nokv.client.training.checkpoints import check_retention, step_path
-from nokv.client.training.dataset_files import DatasetFiles
+from nokv.client.datasets.dataset_files import DatasetFiles

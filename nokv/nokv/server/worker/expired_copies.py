@@ -21,10 +21,10 @@ from typing import Final, NamedTuple
 from nokv.client import AsyncClient
 from nokv.client.buckets.import_listings import listing_at
 from nokv.client.cluster.calls import ask, change
+from nokv.client.datasets import stored_manifests
 from nokv.client.paths import at, decode_name
 from nokv.client.reserved import DRAFT, snapshot_of
 from nokv.client.tokens import token_pages
-from nokv.client.training import stored_manifests
 from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages

@@ -23,7 +23,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from nokv.client.training.manifest import Manifest
+from nokv.client.datasets.manifest import Manifest
 from nokv.errors import PermissionDenied
 
 log = logging.getLogger("nokv.client")

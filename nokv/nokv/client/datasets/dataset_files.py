@@ -17,13 +17,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from nokv.client.cluster.known_cluster import KnownCluster
+from nokv.client.datasets import local_manifests, manifest, stored_manifests
+from nokv.client.datasets.local_manifests import LocalCopy
+from nokv.client.datasets.manifest import Facts, Manifest
 from nokv.client.files.read_many import File, Group, group, read_group
 from nokv.client.fs import AsyncClient
 from nokv.client.readonly import SnapshotView, view_of
 from nokv.client.sync import Client, run_with, start_lazily
-from nokv.client.training import leases, local_manifests, manifest, stored_manifests
-from nokv.client.training.local_manifests import LocalCopy
-from nokv.client.training.manifest import Facts, Manifest
+from nokv.client.training import leases
 from nokv.client.versions.snapshots import LEASE_S
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (

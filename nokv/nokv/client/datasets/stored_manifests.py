@@ -18,9 +18,9 @@ from typing import Final
 from nokv.client import reserved
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
+from nokv.client.datasets.manifest import Manifest
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import decode_name, join
-from nokv.client.training.manifest import Manifest
 from nokv.errors import (
     LockHeld,
     NokvError,
