@@ -100,7 +100,10 @@ class Dataset(torch.utils.data.Dataset):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Let the hooks find a copy too, such as that of a spawned rank."""
-        self.__dict__.update({"_files": None} | state)  # 0.3.0 has pickled none
+        if "_files" not in state:  # 0.3.0 has pickled it
+            state |= {"_files": None, "_paths": state.pop("paths"), "_is_named": True}
+            state |= {"_identity": "", "_facts": {}, "_used": set()}
+        self.__dict__.update(state)
         if not self._is_named:
             _unnamed[id(self)] = self
 
@@ -171,7 +174,9 @@ class Dataset(torch.utils.data.Dataset):
 
     def _opened(self) -> DatasetFiles:
         if self._files is None:
-            self._open(self.snapshot, unchanged=["paths"])
+            paths = self._paths
+            self._open(self.snapshot)
+            self._paths = paths
         assert self._files is not None
         return self._files
 
