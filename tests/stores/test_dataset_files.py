@@ -275,7 +275,7 @@ def test_a_loader_with_a_revoked_token_is_refused(job):
 
 @long
 def test_a_loader_waits_for_a_full_signer(job, monkeypatch):
-    loader, refusals = job.loader(job.rank(token=job.token())), [Overloaded("full")] * 4
+    rank, refusals = job.rank(token=job.token()), [Overloaded("full")] * 4
 
     async def connect(router, node, original=node_routing.Router.connect_signer):
         if refusals:
@@ -283,7 +283,7 @@ def test_a_loader_waits_for_a_full_signer(job, monkeypatch):
         return await original(router, node)
 
     monkeypatch.setattr(node_routing.Router, "connect_signer", connect)
-    assert (loader.read([0]), refusals) == (ITEMS[:1], [])
+    assert (requests_of(job, rank, ITEMS), refusals) == (SIGNED, [])
 
 
 @long

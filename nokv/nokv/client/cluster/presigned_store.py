@@ -10,6 +10,7 @@ import asyncio
 import base64
 import hashlib
 import logging
+import math
 import random
 import time
 from collections.abc import Sequence
@@ -91,6 +92,8 @@ class SignerLink:
         """The router's count for that node when its signer was connected."""
         self._failed: set[Node] = set()
         """The nodes whose signers could not be connected since the last success."""
+        self._sought_s = math.inf
+        """Since when no signer has answered a hello."""
         self._connection: RpcConnection | None = None
         self._opening: asyncio.Task[RpcConnection] | None = None
         self._needs_leader = False
@@ -144,15 +147,23 @@ class SignerLink:
     async def _open(self) -> RpcConnection:
         """Try one node. The store's retries try the others, until its deadline."""
         router = self._router
+        self._sought_s = min(self._sought_s, time.monotonic())
         if self._failed.issuperset(router.nodes):
             self._failed.clear()
-            if not any(node.live for node in router.nodes):  # members or certificates may be new
+            # Members or certificates may be new. Loaders must not all ask while a signer starts.
+            is_lost = time.monotonic() - self._sought_s > SILENT_S
+            if is_lost and not any(node.live for node in router.nodes):
                 await router.connection(self._rng.choice(router.nodes))
         if self._needs_leader:
             await router.find_leader(READ_ATTEMPT_S)
         node = self._node = min(router.nodes, key=self._rank)
         self._failed.add(node)
-        self._connection = await router.connect_signer(node)
+        try:
+            self._connection = await router.connect_signer(node)
+        except Overloaded:
+            self._sought_s = math.inf
+            raise
+        self._sought_s = math.inf
         self._failed.clear()
         self._heard_s, self._failures, self._node_failures = time.monotonic(), 0, node.failures
         return self._connection
