@@ -1,6 +1,6 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
-    python -m bench                            all groups except checkpoints, dlio and scale
+    python -m bench                            all groups except checkpoints, dlio, fleet, scale
     python -m bench distance                   a new mount on a distant bucket, beside JuiceFS
     python -m bench distance --work in-order --place plain --repeats 1
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
@@ -16,6 +16,7 @@
     python -m bench write-back --work tar --place write-back --repeats 1
     python -m bench checkpoints                beside s3torchconnector; it installs torch
     python -m bench scale --work fsck          time and memory with millions of files
+    python -m bench fleet --against DIR        thousands of clients, and a million samples
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -178,7 +179,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, commands, programs and dlio",
+        help="a column in distance, commands, programs, dlio and fleet",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")

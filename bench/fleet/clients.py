@@ -21,6 +21,7 @@ import uvloop
 import nokv
 from nokv.client import AsyncClient
 from nokv.client.cluster.node_routing import Router
+from nokv.client.files.locks import AsyncLock
 from nokv.errors import NokvError
 from nokv.local.cluster import LocalCluster
 from nokv.types.commands import BulkCreate
@@ -47,25 +48,30 @@ class Client:
 
     def __init__(self, number: int) -> None:
         self._path, self._lock_path = f"/job/data/{number}", f"/job/lock-{number}"
+        self._lock: AsyncLock | None = None
 
     async def start(self, token: str) -> None:
         """Connect, and read a file."""
         self.fs: AsyncClient = await nokv.connect(token=token)
         assert await self.fs.read_bytes(self._path) == SAMPLE
 
-    async def hold(self) -> None:
-        """Open that file, and take a lock."""
+    async def open(self) -> None:
+        """Open that file."""
         self._file = await self.fs.open(self._path, "rb")
+        self._session = await self.fs.session_id()
+
+    async def lock(self) -> None:
+        """Take a lock."""
         await self.fs.write_bytes(self._lock_path, b"")
         self._lock = self.fs.lock(self._lock_path)
         await self._lock.acquire()
-        self._session = await self.fs.session_id()
 
     async def check(self) -> None:
         """Raise an error unless the leader accepts the session that has file and lock."""
-        await self.fs.utime(self._lock_path)
-        self._lock.check()
+        await self.fs.utime("/job")
         assert await self.fs.session_id() == self._session
+        if self._lock is not None:
+            self._lock.check()
 
     async def read(self) -> None:
         """Read the open file."""
@@ -77,7 +83,7 @@ class Client:
 
     async def creation(self, _leader: int) -> None:
         """Create several files in one command."""
-        start = os.urandom(8).hex().encode()
+        start = b"%d-%d" % (time.monotonic_ns(), os.getpid())  # in order, so the cost is constant
         names = tuple(b"%b-%d" % (start, number) for number in range(NAMES // 4))
         await self.fs.core.propose(BulkCreate(At(path=(b"job",)), names, 0o644), (), 30)
 

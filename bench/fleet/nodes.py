@@ -23,7 +23,7 @@ from nokv.local.cluster import LocalCluster
 from nokv.types.limits import SESSION_TTL_NS_DEFAULT
 
 CLIENTS: Final = 2000
-PROCESSES: Final = 2
+PROCESSES: Final = 8
 BEST_S: Final = 4.0
 OVERLOAD_S: Final = SESSION_TTL_NS_DEFAULT / 1e9 + 6
 IDLE_S: Final = 20.0
@@ -44,7 +44,7 @@ def _all(order: Order, label: str, *call: object) -> Figures:
 
 def _overload(cluster: LocalCluster, order: Order, kind: str) -> Figures:
     leader, terms = cluster.leader(), metric(cluster.folder, "nokv_raft_term")
-    best = max(order(repeat, kind, leader, depth, BEST_S)[DONE] for depth in (4, 32)) / BEST_S
+    best = max(order(repeat, kind, leader, depth, BEST_S)[DONE] for depth in (2, 8, 32)) / BEST_S
     done = order(offer, kind, leader, 2 * best / PROCESSES, OVERLOAD_S)[DONE]
     label = f"twice the best rate of {kind}s"
     yield f"the best rate of {kind}s", "1/s", best
@@ -72,12 +72,14 @@ def _job(bench: Bench, stack: ExitStack) -> Figures:
         "KiB each in the nodes",
         1024 * (memory_mib(pids, "Anonymous") - before_mib) / count,
     )
-    yield from _all(order, "each opens it, and takes a lock", "hold")
+    yield from _all(order, "each opens it", "open")
+    time.sleep(OVERLOAD_S)  # they connect to the other nodes
     before_s = cpu_s(pids)
     time.sleep(IDLE_S / 2)
     yield "they are idle", "cores of all nodes", (cpu_s(pids) - before_s) / (IDLE_S / 2)
     yield from _overload(cluster, order, "listing")
     yield from _overload(cluster, order, "creation")
+    yield from _all(order, "each takes a lock", "lock")
     cluster.kill(cluster.leader())
     yield from _all(order, "the leader is killed, and each uses its session", "check")
     time.sleep(OVERLOAD_S)

@@ -18,7 +18,7 @@ def test_a_job_starts_at_once_and_outlives_the_leader(monkeypatch):
         token = prepare(cluster, CLIENTS)
         with running(CLIENTS, 2) as order:
             assert order(each, "start", token) == {DONE: CLIENTS}
-            assert order(each, "hold") == {DONE: CLIENTS}
+            assert order(each, "open") == order(each, "lock") == {DONE: CLIENTS}
             cluster.kill(cluster.leader())
             assert order(each, "check") == {DONE: CLIENTS}
             assert order(each, "read") == {DONE: CLIENTS}

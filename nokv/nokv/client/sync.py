@@ -962,10 +962,19 @@ class _SharedClient(Client):
         """Do nothing, because other objects use the connection. It ends with the last of them."""
 
 
+def job_config(ranks: int) -> ClientConfig:
+    """Return the settings of one of so many ranks, which all need the leader at the same moment."""
+    return ClientConfig(deadline_s=ClientConfig().deadline_s + ranks // 100)
+
+
 def own_client() -> Client:
     """Return the client of the default cluster that the objects of this process share."""
     (addresses, cluster_id), token = find_cluster(None, ""), find_token()
-    connecting = functools.partial(connect, addresses, cluster_id=cluster_id, token=token)
+    size = os.environ.get("WORLD_SIZE") or os.environ.get("SLURM_NTASKS", "")
+    config = job_config(int(size)) if size.isdecimal() and len(size) < 8 else None
+    connecting = functools.partial(
+        connect, addresses, cluster_id=cluster_id, token=token, config=config
+    )
     secret = token if isinstance(token, str) else token.first
     settings = frozenset(one for one in os.environ.items() if one[0].startswith("NOKV_"))
     key = addresses, cluster_id, secret, own_caller(), settings

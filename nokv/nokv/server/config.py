@@ -70,7 +70,7 @@ class RpcConfig(Endpoint, frozen=True, kw_only=True):
     """Bytes of all unanswered requests; above it requests fail with Overloaded."""
     deadline_ms: Millis = 30_000
     """Deadline of a request that names none, and the longest that a request may name."""
-    hello_ms: Millis = 5_000
+    hello_ms: Millis = 15_000
     """The node closes a connection that has not sent its hello by then."""
 
 

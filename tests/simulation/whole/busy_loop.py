@@ -17,6 +17,7 @@ from tests.simulation.whole.loop import CLIENTS, CURRENT, TURN_S, Loop, Transpor
 
 from nokv.server.net.descriptors import Limits
 from nokv.server.net.handshake_queue import HandshakeQueue
+from nokv.server.net.tls_acceptor import ACCEPTS_A_TURN
 
 LIMITS = Limits(silent=4096, queued=8192, handshakes=1024, served=32_768)
 """Those of a node with the 65,536 descriptors of its systemd unit."""
@@ -52,6 +53,7 @@ class BusyLoop(Loop):
         super().__init__(rng)
         self.costs, self.handshakes = costs, 0
         self.cores = defaultdict(Core)
+        self._backlogs = defaultdict(deque)
         self._queues = defaultdict(lambda: HandshakeQueue(LIMITS))
 
     @property
@@ -110,6 +112,12 @@ class BusyLoop(Loop):
         near._protocol.connection_made(near)
         return near, near._protocol
 
+    def _accept(self, backlog):
+        for _ in range(min(len(backlog), ACCEPTS_A_TURN)):
+            self.create_task(backlog.popleft()())
+        if backlog:
+            self.call_soon(self._accept, backlog)
+
     async def start_tls(self, near, protocol, *_, **__):
         """Wait in the node's real queue of handshakes."""
         far, ended = near.peer, asyncio.Event()
@@ -127,7 +135,10 @@ class BusyLoop(Loop):
                 far.close()
 
         near._protocol = SimpleNamespace(connection_lost=lambda _: ended.set())
-        far.task = self.create_task(shake_hands(), context=far._context.copy())
+        backlog = self._backlogs[far.process]
+        backlog.append(shake_hands)
+        if len(backlog) == 1:
+            self.call_soon(self._accept, backlog, context=far._context)
         await ended.wait()
         if near.is_closing():
             raise ConnectionResetError(104, "the node has ended the handshake")

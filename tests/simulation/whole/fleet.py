@@ -14,6 +14,7 @@ import random
 import statistics
 import tempfile
 import traceback
+from functools import partial
 from pathlib import Path
 
 from bench.harness.processes import cpu_s, shard_pids
@@ -21,8 +22,10 @@ from tests.simulation.whole import cluster as simulated
 from tests.simulation.whole.busy_loop import LIMITS, BusyLoop, Costs
 from tests.simulation.whole.loop import Process
 
-import nokv
+from nokv.client.datasets import manifest, stored_manifests
 from nokv.client.fs import AsyncClient
+from nokv.client.sync import job_config
+from nokv.client.training import leases
 from nokv.local.cluster import LocalCluster
 from nokv.server.net import rpc
 from nokv.wire.connection import RpcConnection
@@ -31,6 +34,7 @@ from nokv.wire.secret import hello_with
 from nokv.wire.tls import connect_context, files_from_environment
 
 RANKS = 8
+KEY = "0" * 32
 PART = bytes(5000)
 """Too large to be stored inline."""
 
@@ -53,38 +57,52 @@ async def measure_costs(cluster, count=200, pings=20):
 
 
 class Client:
-    def __init__(self, cluster, machine, place):
+    def __init__(self, cluster, machines, machine, place):
         self.process, self.name = Process(simulated.CLIENT + machine), f"{machine}-{place}"
-        self.is_mount = place == RANKS
-        core = cluster.make_core(cluster.addresses, nokv.ClientConfig(cache_bytes=0))
+        self.is_first, self.is_mount, self.session = place == 0, place == RANKS, 0
+        core = cluster.make_core(
+            cluster.addresses, job_config(1 if self.is_mount else RANKS * machines)
+        )
         core.router.tls = "simulated"
         self.fs = AsyncClient(core, core.options)
 
     async def start(self):
-        """Connect, renew the dataset's snapshot, and keep a file of it open."""
-        await self.fs.core.start()
+        """Send what a mount or `Dataset` sends. A machine's first rank fetches the manifest."""
+        core, view = self.fs.core, self.fs.at("data")
+        await core.start()
         if self.is_mount:
-            self.fs.core.router.connect_to_all()
-        else:
-            await self.fs.snapshots.renew("data")
-        self.file = await self.fs.at("data").open("/data/manifest", "rb")
-        assert await self.file.read() == PART
-        self.session = await self.fs.session_id()
+            core.router.connect_to_all()
+            self.file = await self.fs.open("/data/train/0", "rb")
+            return
+        snapshot = await leases.find_dataset(core, core.options, "data")
+        if self.is_first:
+            build = partial(manifest.build, core, view, "/data", "*", KEY)
+            await stored_manifests.load_or_build(core, snapshot, KEY, build, b"")
+        await core.sources()
+        await leases.keep_dataset(core, core.options, snapshot)
+        await view.stat("/data")
 
     async def save(self, step):
-        """Read the rank's earlier file, and write its new one."""
+        """Send about the commands of a rank's save. Later ones share bytes of its earlier file."""
+        fs, path = self.fs, f"/step-{step}/{self.name}"
         if not self.is_mount:
-            if step:
-                async with await self.fs.open(f"/step-{step - 1}/{self.name}", "rb") as earlier:
-                    assert await earlier.read() == PART
-            await self.fs.write_bytes(f"/step-{step}/{self.name}", PART)
+            await fs.write_bytes(path, b"")
+            await fs.write_bytes(path, PART)
+        if step and not self.is_mount:
+            async with await fs.open(f"/step-0/{self.name}", "rb") as earlier:
+                assert await earlier.read() == PART
+                for data in (b"", PART):
+                    await fs.write_bytes(f"{path}.joined", data)
+                await fs.utime(f"{path}.joined")
+                await fs.rename(f"{path}.joined", path)
+        self.session = self.session or await self.fs.session_id()
 
     async def check(self):
         await self.fs.utime("/")
         assert await self.fs.session_id() == self.session, "a session has ended"
 
-    async def rest(self):
-        await asyncio.sleep(35)
+    async def rest(self, seconds):
+        await asyncio.sleep(seconds)
 
 
 async def play(loop, cluster, machines):
@@ -110,20 +128,26 @@ async def play(loop, cluster, machines):
     cluster.start(*cluster.nodes)
     await asyncio.sleep(10)
     async with cluster._worker_client(cluster.addresses, cluster.identity.worker_token) as fs:
-        await fs.publish("/data", {"manifest": PART})
-        await fs.snapshots.create("/data", "data")
+        await fs.workspaces.create("/data")
+        await fs.publish("/data/train", dict.fromkeys(map(str, range(100)), PART))
+        await fs.snapshots.create("/data", "data", hold=True)
         for step in range(2):
             await fs.mkdir(f"/step-{step}")
-    clients = [Client(cluster, one, place) for one in range(machines) for place in range(RANKS + 1)]
+    clients = [
+        Client(cluster, machines, one, place)
+        for one in range(machines)
+        for place in range(RANKS + 1)
+    ]
     print(f"simulated, with {len(clients):,} clients:")
     first_term = term()
     await phase("start", Client.start)
     await phase("first checkpoint", Client.save, 0)
+    await phase("training", Client.rest, 60)
     await phase("second checkpoint", Client.save, 1)
     assert term() == first_term, "the load has caused an election"
     cluster.kill(cluster.leader_or(1))
     await phase("a command after the leader's death", Client.check)
-    await phase("idle", Client.rest)
+    await phase("idle", Client.rest, 35)
     await phase("another command", Client.check)
     print(
         f"no session has ended; terms since the leader's death: {term() - first_term}", flush=True

@@ -40,7 +40,10 @@ DOORS = ("nokv.agent:Verbs", "nokv.fsspec:NokvFileSystem", "nokv.torch.lightning
 DOORS += ("nokv.torch:Checkpoints", "nokv.torch:Dataset", "nokv.torch:Sample")
 DOORS += ("nokv.torch:StorageReader", "nokv.torch:StorageWriter")
 """Public classes outside the SDK."""
-RAISED = {"rpc.connections_max=1024": "rpc.connections_max=0"}
+RAISED = {
+    "rpc.connections_max=1024": "rpc.connections_max=0",
+    "rpc.hello_ms=5000": "rpc.hello_ms=15000",
+}
 """Released defaults of limits, and today's, which allow at least as much."""
 
 

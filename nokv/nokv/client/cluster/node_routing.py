@@ -65,7 +65,7 @@ waiting_log = logging.getLogger("nokv.client.waiting")
 """Logs what a client waits for. The command line shows it at a terminal."""
 
 CONNECT_TIMEOUT_S: Final = 2.0
-QUEUE_S: Final = 10.0
+QUEUE_S: Final = 15.0
 """A connection waits up to so much longer for its handshake. Calls try other nodes meanwhile."""
 HEAD_START_S: Final = 0.5
 """How long a new client waits for one node before it also tries the next."""
@@ -90,7 +90,7 @@ OLD_MEMBERS_INTERVAL_S: Final = 5.0
 RECONNECT_S: Final = 0.3
 """Least pause before an idle client opens a connection again."""
 PING_TIMEOUT_S: Final = 1.0
-PINGS_MAX: Final = 4
+PINGS_MAX: Final = 3
 """After so many pings without any answer, a connection is closed even if the node may be slow."""
 PATIENCE_S: Final = 2.0
 """After this time without an answer, the client logs what it waits for."""
@@ -368,7 +368,7 @@ class Router:
                 node.address,
                 hello_with(secret, self.cluster, self._agent),
                 timeout_s=CONNECT_TIMEOUT_S,
-                queue_s=QUEUE_S * self._rng.uniform(0.5, 1.0),
+                queue_s=QUEUE_S * self._rng.uniform(0.7, 1.0),
                 shard=shard,
                 tls=self.tls,
                 on_close=partial(self._ended, secret),
@@ -642,7 +642,7 @@ class Router:
                     async with asyncio.timeout(wait_s):
                         await self.connection(self._leader)
                 except TimeoutError:  # if the others name it again, it is only busy
-                    self._leader, wait_s = None, QUEUE_S
+                    self._leader, wait_s = None, QUEUE_S / 2
                 except NokvError:
                     self._leader = None  # the others may name a dead leader until the election
                 if self.leader is not None:
@@ -729,6 +729,12 @@ class Router:
                     raise in_shard(self.shard, last) from None
                 attempt += 1
                 await asyncio.sleep(pause)
+
+    async def any_status(self) -> StatusReply | None:
+        """Return the status of a node, if possible without a new connection; None if it fails."""
+        return await self._status(
+            self._leader if self._leader and self.leader else self._order(None)[0]
+        )
 
     async def leader_status(self, timeout_s: float) -> StatusReply:
         """Return the status of the leader, which knows the members and their progress.
@@ -930,9 +936,7 @@ class Router:
 
     async def _ask_for_members(self) -> None:
         """Refresh the list of members. Only the leader's list removes any."""
-        node, status = self._order(None)[0], None
-        if not self._has_lost_member:
-            status = await self._status(self._leader if self._leader and self.leader else node)
+        status = None if self._has_lost_member else await self.any_status()
         self._has_lost_member = False
         known = {one.number for one in self._nodes} - {0}
         if status is None or not status.leader or known - {one.node for one in status.members}:
@@ -962,10 +966,10 @@ class Router:
             await asyncio.sleep(0.001)  # if this process stood still, it first reads its sockets
             return connection.heard_s == heard_s and not connection.closed
 
-        for _ in range(PINGS_MAX):
+        for number in range(1, PINGS_MAX + 1):
             if await is_silent():
                 with suppress(NokvError):
-                    await connection.call(Ping(), timeout_s=PING_TIMEOUT_S)
+                    await connection.call(Ping(), timeout_s=number * PING_TIMEOUT_S)
             if not await is_silent():
                 return False
             node.is_silent = True

@@ -15,7 +15,8 @@ from typing import Final
 from nokv.server.net.descriptors import Limits
 from nokv.wire.tls import STALLED_S
 
-STARTS_A_TURN: Final = 16
+STARTS_A_TURN: Final = 4
+"""They take about one turn of requests. More would delay the pings of connected clients."""
 
 
 class HandshakeQueue:
@@ -27,6 +28,8 @@ class HandshakeQueue:
         self._by_host: OrderedDict[str, deque[tuple[asyncio.Task[None], asyncio.Event]]]
         self._by_host = OrderedDict()
         self._queued = 0
+        self._greediest = ""
+        """The host that last had the longest queue."""
         self._running: OrderedDict[asyncio.Task[None], float] = OrderedDict()
         """When each one counts as stalled, oldest first."""
         self._is_due = False
@@ -39,8 +42,10 @@ class HandshakeQueue:
         assert task is not None
         self._by_host.setdefault(host, deque()).append((task, may_begin))
         self._queued += 1
+        if len(self._by_host[host]) >= len(self._by_host.get(self._greediest, ())):
+            self._greediest = host
         if self._queued > self._limits.queued:
-            self._take(max(self._by_host, key=lambda one: len(self._by_host[one])), -1)[0].cancel()
+            self._take(self._greediest, -1)[0].cancel()
         self._start_soon()
         try:
             await may_begin.wait()

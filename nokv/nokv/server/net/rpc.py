@@ -65,6 +65,7 @@ from nokv.wire.rpc import (
     Response,
     ResponseBody,
     Role,
+    Status,
     request_codec,
     response_codec,
 )
@@ -94,7 +95,8 @@ STRANGER_BYTES_MAX: Final = 64 * 1024
 """How much a TLS connection without a certificate may send before its hello is accepted."""
 
 _WRITE_HIGH_BYTES: Final = 1024 * 1024
-_RENEWALS: Final = frozenset({Renew, PollRecalls})
+_RENEWALS: Final = frozenset({Renew, PollRecalls, Status})
+"""With `Status`, a client finds the leader for its renewal."""
 _PONG: Final = Pong()
 _encode: Final = msgspec.msgpack.encode
 
@@ -580,8 +582,9 @@ class Connection(asyncio.Protocol):
             else:
                 self._pass_on(request, data)
             return
-        if self._use is not None and self._use.until_s <= now_s:  # the process was suspended
-            self.dismiss(unconfirmed())
+        if self._use is not None and self._use.until_s <= now_s:
+            self.suspend(error := unconfirmed())
+            self._send(request.id, error_reply(error))
             return
         if isinstance(body, Ping):
             self._send(request.id, _PONG)
@@ -732,6 +735,14 @@ class Connection(asyncio.Protocol):
         end_ns = use.token.until_cluster_ns
         self._send(number, replace(reply, caller=self.caller, token_end_ns=end_ns))
         self._take_soon()
+
+    def suspend(self, error: NokvError) -> None:
+        """End the open requests and streams. Their commands may still be applied."""
+        for call in list(self._calls):
+            call.fail(Unavailable(error.message))
+        for number, stream in list(self._streams.items()):
+            self.end_stream(number, error)
+            stream.ended()
 
     def dismiss(self, error: NokvError, number: int = STREAM_ERROR_ID) -> None:
         """Send an error and close the connection. It gets no further answers or events."""

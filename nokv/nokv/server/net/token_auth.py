@@ -27,6 +27,10 @@ CONFIRM_S: Final = 0.5
 TRUST_S: Final = 1.8
 """How long a confirmation lasts."""
 
+SUSPENDED_S: Final = 5.0
+"""For so much longer, connections stay open but are not served. Otherwise a slow election would
+cost each client a handshake."""
+
 RETRY_S: Final = 0.05
 """Pause after a question that failed."""
 
@@ -46,6 +50,10 @@ class Holder(Protocol):
         """Answer the hello, and serve the connection as this caller while the token lasts."""
         ...
 
+    def suspend(self, error: NokvError) -> None:
+        """End the open requests and streams with an error."""
+        ...
+
     def dismiss(self, error: NokvError) -> None:
         """Send an error and close the connection."""
         ...
@@ -60,6 +68,8 @@ class Use:
     """When its last confirmation ends."""
     limits: TokenLimits = NO_LIMITS
     holders: set[Holder] = field(default_factory=set)
+    suspended_s: float = 0.0
+    """The last `until_s` that has passed."""
     requests: int = 0
     request_bytes: int = 0
     """Number and size of their unanswered requests."""
@@ -213,14 +223,20 @@ class Tokens:
                 use.until_s = max(use.until_s, until_s)
 
     def _end_lapsed(self) -> None:
-        """End the connections whose confirmation is over, now and when the next one is."""
+        """Suspend the connections whose confirmation is over, and end them later."""
         now_s = self._now_s()
-        for number in [number for number, use in self._uses.items() if use.until_s <= now_s]:
-            self.unconfirmed_total += self._end(number, unconfirmed())
+        for number, use in list(self._uses.items()):
+            if use.until_s + SUSPENDED_S <= now_s:
+                self.unconfirmed_total += self._end(number, unconfirmed())
+            elif use.suspended_s != use.until_s <= now_s:
+                use.suspended_s = use.until_s
+                for holder in list(use.holders):
+                    holder.suspend(unconfirmed())
         if self._lapsing is not None:
             self._lapsing.cancel()
         if self._uses:
-            left_s = min(use.until_s for use in self._uses.values()) - now_s
+            ends_s = (use.until_s for use in self._uses.values())
+            left_s = min(one - now_s if one > now_s else CONFIRM_S for one in ends_s)
             self._lapsing = asyncio.get_running_loop().call_later(left_s, self._end_lapsed)
 
     def _end(self, number: int, error: NokvError) -> int:

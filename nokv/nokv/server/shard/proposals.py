@@ -13,6 +13,7 @@ from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.fair_share import Share
 from nokv.server.net.rpc import error_reply
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
+from nokv.server.net.turns import Turns
 from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
@@ -30,6 +31,10 @@ from nokv_replication import Committed, Outcome
 
 PATIENCE_S: Final = 0.1
 """How long the outcomes of a batch wait for its commands that are held back."""
+
+IN_LOG_MAX: Final = 1024
+"""While so many commands have no outcome, further batches wait outside the log. Reads and renewals
+wait for all that is in it."""
 
 _GRANTS: Final = (Delegate, DelegateWrites)
 _WAITED: Final = "the command waited for a mount that caches or changes its files"
@@ -82,6 +87,9 @@ class Proposals:
         self.order: Final = Order()
         self.is_watched: Final = is_watched
         """Whether this node serves a watch of an inode with this number."""
+        self.in_log = 0
+        self._queue: Final = Turns(now_s, lambda: self.in_log < IN_LOG_MAX)
+        """The batches of clients without a token."""
         self.grants = 0
         """Requests for a delegation that have no outcome yet."""
         self.stalled: Final[dict[_Batch, float]] = {}
@@ -104,8 +112,18 @@ class Proposals:
         if share is not None:
             share.propose(call, steps)
             return
-        for _ in steps:
-            pass
+
+        def propose_all() -> None:
+            for _ in steps if call.open else ():
+                pass
+
+        self._queue.add(call, propose_all)
+
+    def leave_log(self) -> None:
+        """Note that a command has its outcome."""
+        if self.in_log == IN_LOG_MAX:
+            asyncio.get_running_loop().call_soon(self._queue.resume)
+        self.in_log -= 1
 
     def _steps(
         self,
@@ -211,6 +229,7 @@ class _Batch:
         cost_s = 0.0 if share is None else share.begin(type(command.op), len(payload))
 
         def done(outcome: Outcome) -> None:
+            proposals.leave_log()
             if share is not None:
                 share.end(cost_s)
             if not isinstance(outcome, Committed):
@@ -220,6 +239,7 @@ class _Batch:
                     self._waits[position] = wait_s
                 self._settle(position, WireOutcome(proposals.machine.first_answer(outcome.result)))
 
+        proposals.in_log += 1
         proposals.propose(payload, done)
 
     # ------------------------------------------------------------ while there are delegations

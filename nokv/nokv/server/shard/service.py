@@ -124,8 +124,10 @@ NO_SPACE: Final = "no space: it stores nothing while less than half of its reser
 RENEWALS_TOGETHER: Final = 32
 """With more sessions than this, up to so many renewals wait for each other until the next tick."""
 
-LATE_SHARE: Final = 0.8
-"""A read that has waited for this share of its time is refused: its answer might come too late."""
+QUEUED_S_MIN: Final = 2.0
+QUEUED_SHARE: Final = 0.4
+"""A request is refused after it has waited so long for its turn, and this share of its time.
+Otherwise a long queue would deliver only answers that come too late."""
 
 AGENT_CHARACTERS_MAX: Final = 255
 _NOTHING_OVER: Final = LocksWaited(())
@@ -464,7 +466,7 @@ class Service:
         if self.is_closing:
             raise NotReady("this node is stopping")
         self.commands_total += len(commands)
-        check, caller = partial(self._check, call), call.connection.caller
+        check, caller = partial(self._check, call, self._now_s()), call.connection.caller
         self.proposals.submit(call, commands, check, caller, self._share(call))
 
     def _share(self, call: Call) -> Share | None:
@@ -483,7 +485,7 @@ class Service:
         queued_s = self._now_s()
 
         def in_time() -> None:
-            if self._now_s() - queued_s > LATE_SHARE * (call.deadline_s - call.arrived_s):
+            if self._is_late(call, queued_s):
                 call.fail(Overloaded("this node has more reads than it can answer"))
             elif call.open:
                 serve(call, request)
@@ -493,12 +495,18 @@ class Service:
         else:
             share.read(call, in_time)
 
+    def _is_late(self, call: Call, queued_s: float) -> bool:
+        waited_s = self._now_s() - queued_s
+        return waited_s > QUEUED_S_MIN and waited_s > QUEUED_SHARE * (call.deadline_s - queued_s)
+
     def _wait_s(self, command: Command) -> float:
         """Return how long the answer to an applied command must wait."""
         return self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
 
-    def _check(self, call: Call, command: Command) -> None:
+    def _check(self, call: Call, queued_s: float, command: Command) -> None:
         """Raise an error if the command must not be replicated."""
+        if self._is_late(call, queued_s):
+            raise Overloaded("the leader has more commands than it can apply")
         op = command.op
         in_force = self._machine.counters.format
         if in_force < STATE_FORMAT and (needed := needed_format(command)) > in_force:

@@ -140,7 +140,6 @@ async def test_the_service_delays_only_the_token_and_keeps_its_order() -> None:
     node, process, reading, proposing = Node(), Process(), Call(), Call()
     node.service.shares = process.shares
     reading.connection = proposing.connection = type(Call.connection)(caller=GREEDY)
-    reading.arrived_s, reading.deadline_s = 0, 3600
     indebted(process.shares, GREEDY)
     commands = node.commands(*(Mkdir(at(), b"%d" % n, 0o755) for n in range(80)))
     node.service.handle(proposing, Propose(tuple(map(encode_command, commands))))
