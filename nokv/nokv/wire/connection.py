@@ -35,6 +35,7 @@ from nokv.wire.codec import decode_error
 from nokv.wire.framing import FrameParser, frame
 from nokv.wire.identity import identity_of
 from nokv.wire.rpc import (
+    RENEWAL_WAIT_S,
     CloseWatch,
     ErrorReply,
     GetStream,
@@ -140,7 +141,7 @@ class RpcConnection(asyncio.Protocol):
         self.heard_s = 0.0
         """When the node last sent anything, in the event loop's time."""
         self._awaited_s = self._asked_s = 0.0
-        """Since when any call is open, and when the last one other than a ping began."""
+        """Since when any answer is expected, and that to the last call other than a ping."""
         self._took_s = 0.0
         """How long the last read or command took."""
         self._shard = shard
@@ -414,10 +415,11 @@ class RpcConnection(asyncio.Protocol):
         else:
             data = frame(request_codec.encode(request))
         answer: asyncio.Future[ResponseBody] = self._loop.create_future()
-        if not self._calls:
-            self._awaited_s = now_s
+        expected_s = now_s + (min(RENEWAL_WAIT_S, left_ms / 4000) if type(body) is Renew else 0.0)
+        if not self._calls or expected_s < self._awaited_s:
+            self._awaited_s = expected_s
         if type(body) is not Ping:
-            self._asked_s = now_s
+            self._asked_s = expected_s
         self._calls[self._next_id] = _Call(answer, deadline, len(data), type(body), now_s)
         self._in_flight_bytes += len(data)
         if len(self._calls) == 1 and not self._outgoing and not self._write_paused:
@@ -426,7 +428,7 @@ class RpcConnection(asyncio.Protocol):
             self._transport.write(data)
         else:
             self._write_later(data)
-        if (due_s := min(deadline, now_s + self._patience_s(0.0))) < self._sweep_s - _SWEEP_S:
+        if (due_s := min(deadline, expected_s + self._patience_s(0.0))) < self._sweep_s - _SWEEP_S:
             self._sweep_at(due_s)
         return answer
 

@@ -27,6 +27,9 @@ PROTOCOL = 1
 SIGNER = 999
 """In the place of a shard's number: the connection is to the node's signer."""
 
+RENEWAL_WAIT_S: Final = 1.0
+"""A leader with many sessions may keep a renewal so long, to answer it together with others."""
+
 
 class Role(IntEnum):
     """The client's role on a connection."""

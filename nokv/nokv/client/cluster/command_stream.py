@@ -270,10 +270,11 @@ class CommandStream:
         if connection is None or (self._router.throttle.gap_s and not has_waited):
             self._start_pump()
             return
-        while self._outbox:
+        room = self._router.throttle.batch_max
+        while self._outbox and room > 0:
             batch: list[Call] = []
             n_bytes = 0
-            while self._outbox and len(batch) < BATCH_MAX:
+            while self._outbox and len(batch) < BATCH_MAX and room > 0:
                 call = self._outbox[0]
                 if batch and n_bytes + len(call.data) > BATCH_BYTES:
                     break
@@ -286,6 +287,7 @@ class CommandStream:
                 call.unresolved += 1
                 call.queued = False
                 n_bytes += len(call.data)
+                room -= 1
                 batch.append(call)
             if batch:
                 self._deliver(connection, batch)

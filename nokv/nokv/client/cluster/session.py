@@ -39,7 +39,7 @@ from nokv.types.results import Leased, Result, SessionOpened
 from nokv.types.values import Caller, Marks
 from nokv.wire.codec import encode_command, failure_of, result_codec
 from nokv.wire.connection import error_of
-from nokv.wire.rpc import Propose, Renew, RenewReply, ResultsReply
+from nokv.wire.rpc import RENEWAL_WAIT_S, Propose, Renew, RenewReply, ResultsReply
 
 log = logging.getLogger("nokv.client")
 
@@ -187,13 +187,14 @@ class Session:
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
         standby_ns = self._clock_ns() + 1e9 * self._rng.uniform(*STANDBY_S)
+        early_s = 0.0
         while self.valid:
             if self._clock_ns() >= standby_ns:
                 self._router.connect_to_all()
             pause_s = (
                 min(interval_s, LEASE_POLL_S)
                 if self.read_versions.waiting_for_lease
-                else interval_s
+                else interval_s - early_s
             )
             try:
                 async with asyncio.timeout(pause_s):
@@ -204,7 +205,11 @@ class Session:
             if self._lapsed:  # a renewal would only keep its locks from others
                 break
             try:
+                sent_ns = self._clock_ns()
                 await self.renew(interval_s)
+                # Clients that were answered together come back together, which wakes the node once.
+                was_kept = self._clock_ns() - sent_ns > 50_000_000
+                early_s = min(0.9 * RENEWAL_WAIT_S, interval_s / 4) if was_kept else 0.0
             except (SessionExpired, TokenRefused) as error:
                 self._die(error)
             except NokvError as error:

@@ -26,6 +26,11 @@ class Throttle:
         self._slowed_s = self._last_s = -math.inf
         self._line = asyncio.Lock()
 
+    @property
+    def batch_max(self) -> float:
+        """How many commands may leave together. Refusing them takes the leader's time too."""
+        return GAP_MAX_S / self.gap_s if self.gap_s else math.inf
+
     def refused(self, sent_s: float) -> None:
         """Halve the pace, unless it was lowered after the request had left."""
         if sent_s > self._slowed_s:

@@ -583,8 +583,8 @@ class Connection(asyncio.Protocol):
                 self._pass_on(request, data)
             return
         if self._use is not None and self._use.until_s <= now_s:
-            self.suspend(error := unconfirmed())
-            self._send(request.id, error_reply(error))
+            self.suspend(unconfirmed())
+            self._send(request.id, error_reply(unconfirmed()))
             return
         if isinstance(body, Ping):
             self._send(request.id, _PONG)

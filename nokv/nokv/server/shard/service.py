@@ -74,6 +74,7 @@ from nokv.wire.clients import ListClients
 from nokv.wire.codec import decode_command
 from nokv.wire.rpc import (
     PROTOCOL,
+    RENEWAL_WAIT_S,
     CloseBackup,
     Consistency,
     GetForeign,
@@ -122,7 +123,7 @@ NO_SPACE: Final = "no space: it stores nothing while less than half of its reser
 """Begins the reason why a node with a full disk is not ready."""
 
 RENEWALS_TOGETHER: Final = 32
-"""With more sessions than this, up to so many renewals wait for each other until the next tick."""
+"""With more sessions than this, up to so many renewals wait for each other."""
 
 QUEUED_S_MIN: Final = 2.0
 QUEUED_SHARE: Final = 0.4
@@ -664,7 +665,10 @@ class Service:
         if not self._duties.active:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
-        may_wait = self._ages.live > RENEWALS_TOGETHER
+        may_wait = (
+            self._ages.live > RENEWALS_TOGETHER
+            and call.deadline_s - call.arrived_s > 4 * RENEWAL_WAIT_S
+        )
         (self._renewals if may_wait else self._reads).append((call, body))
 
     def _renewed(self, call: Call, marks: Marks) -> None:

@@ -66,7 +66,7 @@ from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import LockOutcome
 from nokv.types.shards import NODE_MAX, node_of
 from nokv.wire.address import format_address, parse_address
-from nokv.wire.rpc import SIGNER
+from nokv.wire.rpc import RENEWAL_WAIT_S, SIGNER
 from nokv_replication import (
     ConfigurationError,
     Group,
@@ -81,8 +81,8 @@ from nokv_replication.storage.disk import OsDisk
 
 log = logging.getLogger("nokv.shard")
 
-HOUSEKEEPING_S: Final = 1.0
-"""How often free space, freshness and stale LMDB readers are checked."""
+HOUSEKEEPING_S: Final = RENEWAL_WAIT_S
+"""How often free space, freshness and stale LMDB readers are checked, and renewals answered."""
 
 LOCK_WAIT_S: Final = 10.0
 """How long a further shard waits for the end of an earlier process."""
@@ -419,7 +419,8 @@ class Shard:
         if self.config.worker.enabled and not self.service.gc.gone:
             await self.service.streaming.finish()
         self.service.streaming.wake()
-        self._tend_clients()
+        self._announce()
+        self.service.confirm_waiting()
         await self.rpc.stop(self.config.timing.stop_ms / 1000)
 
     async def close(self) -> None:
@@ -545,7 +546,7 @@ class Shard:
         self._later(TICK_MS / 1000, self._tick)
         if self.role == Role.LEADER and not self.duties.active:
             self._confirm_leadership(self.group.status().term)
-        self._tend_clients()
+        self._announce()
         self.digests.tick()
         self.backups.tick()
         self.service.streaming.tick()
@@ -562,8 +563,7 @@ class Shard:
         waiting = self.duties.waits_for_time or graced or machine.has_backups()
         self.group.set_waiting(self.duties.active and waiting and not self.space.exhausted)
 
-    def _tend_clients(self) -> None:
-        self.service.confirm_waiting()
+    def _announce(self) -> None:
         if (news := self.service.news()) is not None:
             self.rpc.announce(news)
 
@@ -590,6 +590,7 @@ class Shard:
                     self._report()
 
         self.group.read_index(confirmed)
+        self.service.confirm_waiting()
         self._keep_tls(status)
         self._rounds += 1
         if not self._rounds % _READER_CHECK_ROUNDS:
