@@ -775,7 +775,10 @@ class Connection(asyncio.Protocol):
 
     def announce(self, news: HelloReply) -> None:
         """Send a newer answer to the hello, if the client has sent one."""
-        if self.greeted or self._greeting is not None:
+        if self._greeting is not None:  # its token may be false
+            number, reply = self._greeting
+            self._greeting = number, replace(news, requires_auth=reply.requires_auth)
+        elif self.greeted:
             self._send(STREAM_ERROR_ID, news)
             self.flush()
 

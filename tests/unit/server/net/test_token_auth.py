@@ -345,3 +345,21 @@ def test_a_variable_without_a_token_is_an_error(tmp_path: Path) -> None:
         with pytest.raises(ConfigError) as caught:
             token_from_environment(environ)
         assert "nokvt_secret" not in str(caught.value)
+
+
+@in_loop
+async def test_news_wait_until_the_token_is_proven() -> None:
+    async with with_token() as (running, _, secret):
+        node = running.nodes[0]
+        news = msgspec.structs.replace(node.hello(rpc.Hello(rpc.PROTOCOL)), leader="new:1")
+
+        async def ask(ids: tuple[int, ...]) -> TokensReply:
+            for one in node.server.connections:
+                if not one.greeted:
+                    one.announce(news)
+            return await running.read_tokens(ids)
+
+        node.tokens._ask = ask
+        connection = await greeted(running, secret)
+        await connection.close()
+        assert (connection.news, connection.leader) == (None, "new:1")
