@@ -43,6 +43,9 @@ FIRST_BYTES_MAX: Final = 64 * 1024
 PATIENCE_S: Final = 5.0
 """How long a connection waits for a process that is starting, or has too many to take."""
 
+START_S: Final = 20.0
+"""No connection waits for a process that has not started after so long."""
+
 PAUSE_S: Final = 0.01
 
 SOCKETS_A_MESSAGE: Final = 32
@@ -113,6 +116,8 @@ class Outbox:
 
     def __init__(self) -> None:
         self._by_folder: dict[Path, deque[_Waiting]] = {}
+        self._absent_s: dict[Path, float] = {}
+        """Since when connections have waited in vain for a process to run."""
         self._room = limits().queued
 
     def pass_on(
@@ -139,8 +144,15 @@ class Outbox:
                     if start is None:
                         return False
                     start()
+                else:
+                    self._absent_s.pop(folder, None)
             else:
+                self._absent_s.pop(folder, None)
                 return True
+        absent_s = self._absent_s.get(folder)
+        if absent_s is not None and (start is None or loop.time() >= absent_s + START_S):
+            return False
+        if folder not in self._by_folder:
             self._by_folder[folder] = deque()
             loop.call_later(PAUSE_S, self._send_waiting, folder)
         if self._room:  # otherwise the client connects again
@@ -156,11 +168,15 @@ class Outbox:
             fds = [one.fd for one in equal]
             try:
                 _send_message(folder, [message], *fds)
+                self._absent_s.pop(folder, None)
             except OSError as error:
+                if error.errno in _NO_PROCESS:
+                    self._absent_s.setdefault(folder, loop.time())
                 if loop.time() < waiting[0].end_s:
                     loop.call_later(PAUSE_S, self._send_waiting, folder)
                     return
                 log.info("closed a connection that %s does not take: %s", folder.name, error)
+                del fds[1:]  # the others may have time left
             for _ in fds:
                 os.close(waiting.popleft().fd)
                 self._room += 1
