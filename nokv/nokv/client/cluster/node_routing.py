@@ -198,7 +198,7 @@ class Router:
         self._nodes = Nodes(addresses)
         self._leader: Node | None = None
         self._home: Node | None = None
-        """The random node for reads of snapshots."""
+        """The random node for reads of snapshots. After a failed read: the one that answered."""
         self._follower_reads = 0
         self.throttle: Final = Throttle(self._rng)
         self._wants_all = self._has_lost_member = False
@@ -785,6 +785,8 @@ class Router:
             self._follower_reads += 1
             if not self._follower_reads % FOLLOWER_READS:
                 self._open_all([first])
+        if first is None or first.live is None:
+            first = self._home
         best = first.live if first is not None and not first.is_silent else None
         if best is not None and best.in_flight == 0:
             return best
@@ -861,6 +863,8 @@ class Router:
                     self._rest(node)
                 else:
                     node.failures = 0
+                    if reasons and only is None:
+                        self._home = node
                     if isinstance(reply, QueryReply):
                         return reply
                     reasons[node.address] = f"answered with {type(reply).__name__}"

@@ -441,3 +441,23 @@ def test_refused_reads_ask_again_one_at_a_time() -> None:
             assert not fs.core.router.throttle.gap_s
 
     asyncio.run(main())
+
+
+def test_a_reader_of_a_snapshot_leaves_a_node_that_cannot_answer() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.snapshots.create("/", "s")
+            view, refused = fs.at("s"), list[Node]()
+            await view.stat("/")
+
+            def refuse(node: Node, _query: Query) -> None:
+                if not refused or node in refused:
+                    refused.append(node)
+                    raise NotReady("cut off")
+
+            running.on_read = refuse
+            for _ in range(5):
+                await view.stat("/")
+            assert len(refused) == 1
+
+    asyncio.run(main())
