@@ -493,7 +493,7 @@ class Router:
         node.rest_until_s = now + backoff_s(node.failures + 2, self._rng)
 
     async def _connect_one(self, timeout_s: float) -> dict[str, NokvError]:
-        """Try random nodes, two at a time, until one knows its volume. Return their errors."""
+        """Try random nodes, a majority at most, until one knows its volume. Return errors."""
         tasks: dict[Node, asyncio.Task[RpcConnection]] = {}
 
         async def wait(steps: int, step_s: float) -> None:
@@ -507,7 +507,8 @@ class Router:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for node in self._order(None):
-                    may_open = node.opening or sum(bool(one.opening) for one in self._nodes) < 2
+                    opening = sum(bool(one.opening) for one in self._nodes)
+                    may_open = node.opening or 2 * opening <= len(self.nodes)
                     if self.volume is None and node.live is None and may_open:
                         tasks[node] = node.opening or self._begin_opening(node)
                         await wait(HEAD_START_STEPS, head_start_s / HEAD_START_STEPS)

@@ -461,3 +461,21 @@ def test_a_reader_of_a_snapshot_leaves_a_node_that_cannot_answer() -> None:
             assert len(refused) == 1
 
     asyncio.run(main())
+
+
+def test_a_client_starts_although_two_of_five_nodes_hang(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "HEAD_START_S", 0.01)
+    real, hanging = Router._connect, []
+
+    async def hang_twice(router: Router, node: nodes.Node, shard: int) -> RpcConnection:
+        if len(hanging) < 2:
+            hanging.append(node)
+            await asyncio.Event().wait()
+        return await real(router, node, shard)
+
+    async def main() -> None:
+        async with cluster(5) as running, running.connect(config=ClientConfig(deadline_s=10)) as fs:
+            assert await fs.exists("/")
+
+    monkeypatch.setattr(Router, "_connect", hang_twice)
+    asyncio.run(main())
