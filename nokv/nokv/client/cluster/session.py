@@ -230,6 +230,8 @@ class Session:
             Unavailable, DeadlineExceeded: no leader answered in time.
         """
         sent_ns = self._clock_ns()
+        if sent_ns + timeout_s * 1e9 > self._valid_until_ns:
+            timeout_s = min(timeout_s, 3 * RENEWAL_WAIT_S)  # the leader then answers at once
         self._frame += 1
         floor, leases = self.read_versions.marks(self._frame, sent_ns)
         marks = Marks(self.id, self._frame, floor, self.uploads.watermark, leases)
