@@ -34,7 +34,7 @@ PATIENCE_S: Final = 0.1
 
 IN_LOG_MAX: Final = 1024
 """While so many commands have no outcome, further batches wait outside the log. Reads and renewals
-wait for all that is in it."""
+wait for all that is in it. Those of tokens do not count, or they could keep the operator out."""
 
 _GRANTS: Final = (Delegate, DelegateWrites)
 _WAITED: Final = "the command waited for a mount that caches or changes its files"
@@ -229,8 +229,9 @@ class _Batch:
         cost_s = 0.0 if share is None else share.begin(type(command.op), len(payload))
 
         def done(outcome: Outcome) -> None:
-            proposals.leave_log()
-            if share is not None:
+            if share is None:
+                proposals.leave_log()
+            else:
                 share.end(cost_s)
             if not isinstance(outcome, Committed):
                 self.refuse(position, proposal_error(outcome))
@@ -239,7 +240,7 @@ class _Batch:
                     self._waits[position] = wait_s
                 self._settle(position, WireOutcome(proposals.machine.first_answer(outcome.result)))
 
-        proposals.in_log += 1
+        proposals.in_log += share is None
         proposals.propose(payload, done)
 
     # ------------------------------------------------------------ while there are delegations

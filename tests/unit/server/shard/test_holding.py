@@ -14,6 +14,7 @@ from tests.unit.server.shard.test_delegation_recalls import Call as Answered
 from tests.unit.state.shard import ROOT, Shard, at
 
 from nokv.errors import BadRequest, Delegated, Forbidden, NokvError, NotReady
+from nokv.server.shard import proposals
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.proposals import Proposals, _Batch
@@ -490,3 +491,12 @@ def test_a_client_is_greeted_in_the_middle_of_an_entry() -> None:
     times = machine.counters.wall_ns, machine.counters.cluster_ns
     next(machine.apply(Position(machine.applied().index + 1, 1, b""), *times, payloads))
     assert service.hello(Hello(1)).volume.volume == service._port.volume.volume
+
+
+def test_the_commands_of_tokens_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "IN_LOG_MAX", 1)
+    node, share = Node(), mock.Mock(propose=lambda _, steps: list(steps))
+    first, second = node.commands(*PARENTS[:2])
+    node.service.proposals.submit(Call(), [encode_command(first)], lambda _: None, None, share)
+    node.send([second])
+    assert len(node.log) == 2
