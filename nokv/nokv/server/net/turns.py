@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 TURN_S: Final = 0.01
 """After so much work of one kind, the process reads its sockets."""
@@ -34,6 +34,11 @@ class Turns:
     def forget(self, key: object) -> None:
         """Drop waiting work."""
         self._waiting.pop(key, None)
+
+    def forget_oldest(self, has_ended: Callable[[Any], bool]) -> None:
+        """Drop waiting work, up to the first whose key has not ended."""
+        while self._waiting and has_ended(next(iter(self._waiting))):
+            self._waiting.popitem(last=False)
 
     def resume(self) -> None:
         """Do as much waiting work as this turn allows."""

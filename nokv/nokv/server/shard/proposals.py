@@ -184,6 +184,7 @@ class Proposals:
         One of those may be what lets a holder return its delegation. The client sends the refused
         commands again.
         """
+        self._queue.forget_oldest(lambda call: not call.open)
         before_s = self.now_s() - PATIENCE_S
         for batch, since_s in list(self.stalled.items()):
             if not batch.call.open or (batch.has_outcomes and since_s <= before_s):

@@ -500,3 +500,12 @@ def test_the_commands_of_tokens_do_not_keep_others_out(monkeypatch: pytest.Monke
     node.service.proposals.submit(Call(), [encode_command(first)], lambda _: None, None, share)
     node.send([second])
     assert len(node.log) == 2
+
+
+def test_expired_batches_do_not_pile_up_before_a_full_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "IN_LOG_MAX", 1)
+    node = Node()
+    _, expired, waiting = (node.send([one]) for one in node.commands(*PARENTS))
+    expired.open = False
+    node.service.proposals.tick()
+    assert list(node.service.proposals._queue._waiting) == [waiting]
