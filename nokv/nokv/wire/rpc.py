@@ -27,7 +27,7 @@ PROTOCOL = 1
 SIGNER = 999
 """In the place of a shard's number: the connection is to the node's signer."""
 
-RENEWAL_WAIT_S: Final = 1.0
+RENEWAL_WAIT_S = 1.0
 """A leader with many sessions may keep a renewal so long, to answer it together with others."""
 
 

@@ -290,6 +290,8 @@ class Router:
         for node in dict.fromkeys((*self._nodes, *self._used)):
             if node.connection is not None:
                 await node.connection.close()
+            if node.asking is not None:
+                await asyncio.wait([node.asking])
 
     def beside(self, shard: int) -> Router:
         """Return the router of another shard. It is not started yet."""
@@ -686,14 +688,28 @@ class Router:
         return found
 
     async def _status(self, node: Node) -> StatusReply | None:
+        """Return a node's status, if it comes soon. A later call waits for the same request.
+
+        After an election all clients ask. If they repeated that, no answer would come in time.
+        """
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 connection = await self.connection(node)
-                reply = await connection.call(Status(), timeout_s=PROBE_TIMEOUT_S)
+                if node.asking is None or node.asking.done():
+                    node.asking = asyncio.create_task(self._ask_for_status(node, connection))
+                return await asyncio.shield(node.asking)
         except (NokvError, TimeoutError):
+            return None
+
+    async def _ask_for_status(self, node: Node, connection: RpcConnection) -> StatusReply | None:
+        try:
+            reply = await connection.call(Status(), timeout_s=READ_ATTEMPT_S)
+        except NokvError:
             return None
         if not isinstance(reply, StatusReply):
             return None
+        if reply.role == "leader" and self._leader is None:
+            self._leader = node
         self._take_members(reply)
         self._take_format(reply.format)
         self.sharded = self.sharded or reply.sharded

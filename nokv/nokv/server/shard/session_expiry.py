@@ -86,7 +86,7 @@ class SessionAges:
         """Return at most `limit` sessions to expire now.
 
         A session must be overdue at two calls in a row. The event loop reads all sockets between
-        them, so a renewal that has already arrived is processed first.
+        them, so a renewal that has just arrived gets its chance.
         """
         overdue = set(islice(self._overdue(now_ns), SUSPECTS_MAX))
         found = sorted(overdue & self._suspects)[:limit]
