@@ -194,5 +194,10 @@ def test_only_operators_revoke_and_only_other_clients(cluster: LocalCluster) -> 
             for name in (CLIENT, "node/1", "nokv://other/client/a", "", "a\nb", "\udcff"):
                 with pytest.raises(InvalidArgument):
                     await admin.revoke_certificate(name)
+            async with Admin(cluster.addresses, tls=certify(cluster, "gpu-2")):
+                for name in ("GPU-2", "client-gpu-2", "127.0.0.1"):
+                    with pytest.raises(InvalidArgument):
+                        await admin.revoke_certificate(name)
+                await admin.revoke_certificate("client/GPU-2")
 
     asyncio.run(test())

@@ -104,7 +104,7 @@ SIGNED = {"Hello": 1, "OpenStore": 1, "SignReads": 2}
 @pytest.mark.parametrize("has_token", [True, False])
 @pytest.mark.parametrize("kind", ["packed", "placed", "imported"])
 def test_loaders_ask_only_for_signatures(job, s3, kind, has_token, monkeypatch):
-    monkeypatch.setattr(node_routing, "PING_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_routing, "RECONNECT_S", 0.01)
     items = ITEMS
     if kind == "placed":
         job.top += "-far"

@@ -14,7 +14,13 @@ from contextlib import asynccontextmanager
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.connected import Answer, ClientList, ask_all, merged
+from nokv.client.cluster.connected import (
+    Answer,
+    ClientList,
+    ask_all,
+    check_certificate_name,
+    merged,
+)
 from nokv.client.cluster.node_routing import Router, in_shard, parse_cluster, waiting_log
 from nokv.errors import (
     ChangeRefused,
@@ -298,7 +304,8 @@ class Admin:
         They refuse the client once their node has caught up with shard 0.
 
         Args:
-            name: the client's name, or the URI in its certificate.
+            name: the client's name, or the URI in its certificate. A name that is probably
+                mistyped is refused, unless it is written as `client/NAME`.
             serial: the hexadecimal serial number of one certificate. Without it, all certificates
                 with this name are revoked, including future ones.
 
@@ -308,6 +315,7 @@ class Admin:
             NotSupported: some nodes run an older version.
         """
         status = await self.status()
+        is_exact = "/" in name
         name = name.removeprefix(f"nokv://{status.cluster}/").removeprefix("client/")
         if name.startswith("nokv://"):
             raise InvalidArgument("{!r} is not of cluster {}", name, status.cluster)
@@ -319,6 +327,8 @@ class Admin:
         if status.format < REVOKED_FORMAT:
             message = "this cluster is too old to revoke certificates"
             raise NotSupported(message, hint="upgrade all nodes")
+        if not is_exact:
+            check_certificate_name(name, (await self.clients()).clients)
         await self._run(RevokeCertificate(name, plain_serial(serial)))
         count, waiting = len(await self.revoked_certificates()), _Waiting(REVOKE_S)
         while True:

@@ -61,7 +61,7 @@ class RpcConfig(Endpoint, frozen=True, kw_only=True):
     """The port for clients, and its limits."""
 
     connections_max: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
-    """Connections to each shard. 0: half the limit of open files, between 1,024 and 65,536."""
+    """Connections to each shard. 0: about half the limit of open files, at most 65,536."""
     requests_per_connection_max: Count = 2048
     """Unanswered requests of one connection; above it the node stops reading from it."""
     requests_max: Count = 16_384

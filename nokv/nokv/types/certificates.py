@@ -46,4 +46,4 @@ class RevokedReply(Lenient, frozen=True, tag=190):
 
 def plain_serial(text: str) -> str:
     """Return a hexadecimal serial number in lower case, without colons and leading zeros."""
-    return text and (text.lower().replace(":", "").lstrip("0") or text[-1])
+    return text and (text.lower().removeprefix("serial=").replace(":", "").lstrip("0") or text[-1])

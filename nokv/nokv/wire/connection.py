@@ -232,7 +232,8 @@ class RpcConnection(asyncio.Protocol):
                 # asyncio's own text repeats the address. Errors of name resolution have negative
                 # numbers.
                 number = error.errno or 0
-                reason = os.strerror(number) if number > 0 else error.strerror or error
+                reason = os.strerror(number) if number > 0 else error.strerror or str(error)
+                reason = reason or "it ended the handshake, as it does if too many clients connect"
                 message = f"no connection to {address}: {reason}"
                 hint = Remedy.CLOSE_FILES if number == errno.EMFILE else ""
                 raise Unavailable(message, hint=hint) from None

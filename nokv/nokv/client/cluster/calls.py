@@ -147,7 +147,6 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
             Query(options.caller or core.caller, read, options.consistency, options.max_stale_ms),
             options.deadline_s,
             node,
-            is_past=bool(options.snapshot),
         )
     except NotFound as error:
         if not options.snapshot:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from nokv.client.cluster.status import look, look_at_others
-from nokv.errors import BadRequest, Forbidden, NokvError
+from nokv.errors import BadRequest, Forbidden, InvalidArgument, NokvError
 from nokv.wire.clients import VERSION_MARK, ClientsReply, Connected, ListClients
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
@@ -158,3 +158,16 @@ def _client(group: list[tuple[Answer, Connected]]) -> ClientInfo:
         requests=sum(row.requests for row in rows),
         requests_per_s=round(sum(row.requests_per_s for row in rows), 3),
     )
+
+
+def check_certificate_name(name: str, clients: tuple[ClientInfo, ...]) -> None:
+    """Raise InvalidArgument if a name means a connected client, but is not in its certificate."""
+    if not name or any(one.certificate == name for one in clients):
+        return
+    for one in clients:
+        others = one.certificate, f"client-{one.certificate}", one.host, one.token
+        if name.lower() in map(str.lower, others):
+            has = f"the certificate {one.certificate!r}" if one.certificate else "no certificate"
+            message = f"nothing was revoked: {name!r} seems to mean a client that has {has}"
+            hint = f"see nokv status --clients; to revoke exactly this name, write client/{name}"
+            raise InvalidArgument(message, hint=hint)

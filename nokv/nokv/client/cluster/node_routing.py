@@ -818,10 +818,8 @@ class Router:
             self._open_all(self.nodes)
         return best
 
-    async def query(
-        self, query: Query, timeout_s: float, node: Node | None = None, *, is_past: bool = False
-    ) -> QueryReply:
-        """Return the answer to a read from any node, or only from `node`. `is_past`: of a snapshot.
+    async def query(self, query: Query, timeout_s: float, node: Node | None = None) -> QueryReply:
+        """Return the answer to a read from any node, or only from `node`.
 
         Raises:
             DeadlineExceeded, Unavailable: no node answered in time.
@@ -830,6 +828,7 @@ class Router:
         self.check_loop()
         if self.root:
             query = confine(query, self.root)
+        is_past = bool(getattr(query.read, "at_version", 0))
         connection = self.pick(is_past=is_past) if node is None else node.live
         if connection is not None and not self.throttle.gap_s:
             try:

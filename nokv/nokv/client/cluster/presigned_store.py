@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from nokv.client.cluster.node_routing import PASSING, READ_ATTEMPT_S, Router
+from nokv.client.cluster.node_routing import HEAD_START_STEPS, PASSING, READ_ATTEMPT_S, Router
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.signed_batches import Batches
 from nokv.concurrency.tasks import retrieve_error
@@ -62,6 +62,8 @@ log = logging.getLogger("nokv.client")
 
 PROXY_S: Final = 30.0
 """Deadline of a request for which the node uses the store."""
+HEAD_START_S: Final = 2.0
+"""How long a client waits for one signer, which may be starting, before it also tries another."""
 WATCH_S: Final = 0.5
 """How often the client checks that its signer's node still answers."""
 SILENT_S: Final = 10.0
@@ -123,8 +125,9 @@ class SignerLink:
                 self._router.doubt_leader()
             if connection is not None and not isinstance(error, Overloaded):
                 connection.abort()
+            hint = error.hint if isinstance(error, Overloaded) else "see the logs of the nodes"
             raise ObjectStoreUnavailable(
-                f"no signer answers: {error.message}", hint="see the logs of the nodes"
+                f"no signer answers: {error.message}", hint=hint
             ) from error
         except ObjectStoreUnavailable:
             self._heard_s, self._failures = time.monotonic(), self._failures + 1
@@ -145,7 +148,7 @@ class SignerLink:
             await self._connection.close()
 
     async def _open(self) -> RpcConnection:
-        """Try one node. The store's retries try the others, until its deadline."""
+        """Try one or two nodes. The store's retries try the others, until its deadline."""
         router = self._router
         self._sought_s = min(self._sought_s, time.monotonic())
         if self._failed.issuperset(router.nodes):
@@ -156,10 +159,9 @@ class SignerLink:
                 await router.connection(self._rng.choice(router.nodes))
         if self._needs_leader:
             await router.find_leader(READ_ATTEMPT_S)
-        node = self._node = min(router.nodes, key=self._rank)
-        self._failed.add(node)
+        nodes = sorted(router.nodes, key=self._rank)[: 1 if self._needs_leader else 2]
         try:
-            self._connection = await router.connect_signer(node)
+            node, self._connection = await self._connect_first(nodes)
         except Overloaded:
             self._sought_s = math.inf
             raise
@@ -167,6 +169,32 @@ class SignerLink:
         self._failed.clear()
         self._heard_s, self._failures, self._node_failures = time.monotonic(), 0, node.failures
         return self._connection
+
+    async def _connect_first(self, nodes: list[Node]) -> tuple[Node, RpcConnection]:
+        """Return the attempt that succeeds first. A hung node looks like one with a queue."""
+        attempts: dict[asyncio.Task[RpcConnection], Node] = {}
+        try:
+            for node in nodes:
+                self._failed.add(node)
+                task = asyncio.create_task(self._router.connect_signer(node))
+                attempts[task] = node
+                for _ in range(HEAD_START_STEPS if node is not nodes[-1] else 0):
+                    await asyncio.wait([task], timeout=HEAD_START_S / HEAD_START_STEPS)
+                if task.done():
+                    break
+            done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+            first = done.pop()
+            if first.exception() and len(attempts) > 1:  # the other one may still succeed
+                del attempts[first]
+                (first,), _ = await asyncio.wait(attempts)
+            self._node = attempts.pop(first)
+            return self._node, first.result()
+        finally:
+            for task in attempts:
+                task.cancel()
+            for other in await asyncio.gather(*attempts, return_exceptions=True):
+                if isinstance(other, RpcConnection):
+                    other.abort()
 
     def _rank(self, node: Node) -> tuple[float, ...]:
         """Prefer a node that is known to answer. The leader has connections from all writers."""

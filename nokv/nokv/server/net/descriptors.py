@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 
 DESCRIPTORS_MAX: Final = 131_072
 """Further ones are not used, because each connection also needs memory."""
+OWN_DESCRIPTORS: Final = 128
+"""These remain for the node's files and peers, even under a low limit."""
 
 
 class Limits(NamedTuple):
@@ -26,5 +28,6 @@ def limits() -> Limits:
     count, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 < count < DESCRIPTORS_MAX:
         count = DESCRIPTORS_MAX
+    served = max(count // 2, min(1024, count - OWN_DESCRIPTORS))
     # All handshakes may end at once, which must take less time than an election timeout.
-    return Limits(count // 16, count // 8, min(1024, count // 16), max(1024, count // 2))
+    return Limits(count // 16, count // 8, min(1024, count // 16), served)

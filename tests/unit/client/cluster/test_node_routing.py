@@ -479,3 +479,23 @@ def test_a_client_starts_although_two_of_five_nodes_hang(monkeypatch) -> None:
 
     monkeypatch.setattr(Router, "_connect", hang_twice)
     asyncio.run(main())
+
+
+def test_a_search_for_the_leader_waits_for_its_slow_answer(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "PROBE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(node_routing, "READ_ATTEMPT_S", 3600)
+
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            router, node, asked = fs.core.router, running.nodes[0], []
+            node.handle = lambda *request: asked.append(request)
+            router.doubt_leader()
+            for _ in range(3):
+                assert await router._ask_for_leader() is None
+            await _until(lambda: asked)
+            del node.handle
+            (request,) = asked
+            node.handle(*request)
+            await _until(lambda: router.leader)
+
+    asyncio.run(main())
