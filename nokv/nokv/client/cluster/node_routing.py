@@ -89,6 +89,8 @@ OLD_MEMBERS_INTERVAL_S: Final = 5.0
 """The same before NEWS_FORMAT, when they may not."""
 RECONNECT_S: Final = 0.3
 """Least pause before an idle client opens a connection again."""
+SPARE_S: Final = 4.0
+"""The longest such pause while it has another connection."""
 PING_TIMEOUT_S: Final = 1.0
 PINGS_MAX: Final = 3
 """After so many pings without any answer, a connection is closed even if the node may be slow."""
@@ -421,7 +423,8 @@ class Router:
             is_up = isinstance(error, _REFUSALS) or error.hint == CLIENT_HINT
             node.refusal = error if is_up or error.remedy is Remedy.CLOSE_FILES else None
             self._rest(node)
-            await self._read_certificate()
+            if not isinstance(error.__context__, ConnectionRefusedError):  # else the node is down
+                await self._read_certificate()
             raise
         node.refusal = None
         reply = connection.hello
@@ -639,7 +642,7 @@ class Router:
         while True:
             self.check_token()
             if self._leader is None:
-                self._leader = await self._ask_for_leader()
+                self._leader = await self._ask_for_leader() or self._leader
             if self._leader is not None:
                 try:
                     async with asyncio.timeout(wait_s):
@@ -939,6 +942,11 @@ class Router:
                 asked_s = loop.time()
             elif self._missing():
                 await asyncio.sleep(RECONNECT_S)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(SPARE_S * share):
+                        while any(node.live for node in self._nodes) and not self._has_lost_member:
+                            self._changed.clear()
+                            await self._changed.wait()
                 self._open_all(self._missing())
             else:
                 with suppress(TimeoutError):
