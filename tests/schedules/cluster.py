@@ -110,10 +110,7 @@ class DirectRouter(Router):
 
     leader = property(lambda self: self._connection)  # type: ignore[assignment]
 
-    def connect_to_all(self) -> None:
-        """Do nothing: there are no sockets."""
-
-    def pick(self, **_: bool) -> RpcConnection:
+    def pick(self) -> RpcConnection:
         return self._connection
 
     async def find_leader(self, timeout_s: float, of_s: float = 0.0) -> RpcConnection:

@@ -193,7 +193,7 @@ GROUPS: Final = {
         "token": Command(
             "nokv.cli.admin.token", "create, list and revoke access tokens for agents and teams"
         ),
-        "certs": Command("nokv.cli.admin.certs", "create and revoke TLS certificates"),
+        "certs": Command("nokv.cli.admin.certs", "create TLS certificates for nodes and clients"),
     },
     "backup and repair": {
         "backup": Command(

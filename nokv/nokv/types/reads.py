@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from nokv.types.certificates import (
-    ListRevoked,
-    RevokedReply,
-)
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
@@ -318,7 +314,6 @@ Read = (
     | FindMerge
     | GetTokens
     | ListTokens
-    | ListRevoked
     | ListNamed
     | ListEndedPins
     | FindScopes
@@ -332,7 +327,7 @@ Read = (
     | ListDamaged
 )
 
-OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline, ListRevoked)
+OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline)
 """Answered only for clients that have the admin secret."""
 
 
@@ -523,8 +518,6 @@ class SessionsReply(Lenient, frozen=True, tag=10):
     above: int = 0
     """If not 0, the last session has more published uploads beyond this one. Request them with its
     id and this number."""
-    owner_epoch: int = 0
-    """The upper half of the ids of new sessions. Any other session comes from a backup."""
 
 
 class DroppedObject(Lenient, frozen=True):
@@ -680,7 +673,6 @@ ReadValue = (
     | NodesReply
     | LogReply
     | TokensReply
-    | RevokedReply
     | NamedReply
     | EndedPinsReply
     | ScopesReply

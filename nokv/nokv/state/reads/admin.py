@@ -73,8 +73,7 @@ def list_sessions(source: Source, _caller: Caller, request: ListSessions) -> Ses
         left -= len(ranges)
         if not left and next(rows, None) is not None:
             cut = ranges[-1][1]
-    counters = counters_of(source)
-    return SessionsReply(tuple(replies), more, counters.cluster_ns, cut, counters.owner_epoch)
+    return SessionsReply(tuple(replies), more, counters_of(source).cluster_ns, cut)
 
 
 def _session_reply(

@@ -1,1 +1,0 @@
-"""Many clients on one cluster."""
