@@ -70,7 +70,7 @@ READ_ATTEMPT_S: Final = 5.0
 VOLUME_STALE_MS: Final = 3_600_000
 """An hour is fine because the volume record never changes."""
 MEMBERS_INTERVAL_S: Final = 5.0
-"""Interval of requests for the list of members. Searches for the leader also refresh it."""
+"""Interval of requests for the list of members. A lost connection causes one at once."""
 PING_INTERVAL_S: Final = 0.3
 PING_TIMEOUT_S: Final = 1.0
 PATIENCE_S: Final = 2.0
@@ -767,11 +767,14 @@ class Router:
         """Close connections to nodes that do not answer pings, and connect to the others."""
         loop = asyncio.get_running_loop()
         members_due_s = loop.time() + MEMBERS_INTERVAL_S
+        ended: set[RpcConnection] = set()
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
             if self.credential.is_refused:
                 continue
-            if loop.time() >= members_due_s:
+            known = ended
+            ended = {one.connection for one in self.nodes if one.connection and not one.live}
+            if loop.time() >= members_due_s or ended - known:  # that node may have been replaced
                 members_due_s = loop.time() + MEMBERS_INTERVAL_S
                 await self._ask_for_members()
             for node in self.nodes:

@@ -360,3 +360,17 @@ def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
         assert connection.closed
 
     asyncio.run(main())
+
+
+def test_an_idle_client_asks_for_the_members_when_it_loses_a_node(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "MEMBERS_INTERVAL_S", 3600)
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            await _connected(fs, 3)
+            asked, status = asyncio.Event(), running.status
+            running.status = lambda node: asked.set() or status(node)
+            await running.nodes[2].stop()
+            await asyncio.wait_for(asked.wait(), 30)
+
+    asyncio.run(main())
