@@ -1,12 +1,13 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
-    python -m bench                            all groups except checkpoints, dlio and scale
+    python -m bench                            all groups except checkpoints, dlio, fleet, scale
     python -m bench distance                   a new mount on a distant bucket, beside JuiceFS
     python -m bench distance --work in-order --place plain --repeats 1
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
     python -m bench programs --work create --work tar --work git-clone
+    python -m bench commands programs --round-trip-ms 1    with a delay on every link; needs root
     python -m bench s3-clients                 obstore and aioboto3 at a distance
     python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
     python -m bench backup-creates backup-restore
@@ -15,6 +16,7 @@
     python -m bench write-back --work tar --place write-back --repeats 1
     python -m bench checkpoints                beside s3torchconnector; it installs torch
     python -m bench scale --work fsck          time and memory with millions of files
+    python -m bench fleet --against DIR        thousands of clients, and a million samples
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -32,6 +34,7 @@ import math
 import os
 import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -41,14 +44,19 @@ import uvloop
 from bench import console, features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
 from bench.data import exports, gateway, imports, s3_clients, tokens
+from bench.fleet import data as fleet_data
+from bench.fleet import nodes as fleet_nodes
+from bench.harness import network
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
 from bench.harness.run import Bench
 from bench.mounts import cached_reads, delegations, distance, dlio, mount, programs, write_back
+from bench.peers.etcd import Etcd
 from bench.scale import group as scale
 from bench.scale.commands import DROP_CACHES
 from bench.training import checkpoints
+from nokv.testing.programs import program
 
 
 class Group(NamedTuple):
@@ -98,12 +106,16 @@ GROUPS: Final = {
     "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),
     "scale": Group(scale.run, 1.0, 1),
+    "fleet-nodes": Group(fleet_nodes.run, 1.0, 1),
+    "fleet-idle": Group(fleet_nodes.idle, 1.0),
+    "fleet-data": Group(fleet_data.run, 1.0, 1),
     "console": Group(console.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {
     "original": [*rust_workloads.METADATA, *rust_workloads.BODIES],
     "creates": ["mdtest-easy", "mdtest-hard"],
+    "fleet": ["fleet-nodes", "fleet-idle", "fleet-data"],
     "serial": ["commands"],
     "stat": ["artifact-index-lookup", "metadata-concurrent-read"],
     "bodies": ["checkpoint-publish", "training-read"],
@@ -118,17 +130,22 @@ def _checkout(text: str) -> Build:
 
 
 def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
-    for name in ("seconds", "repeats"):
+    for name in ("seconds", "repeats", "round_trip_ms"):
         if (value := getattr(given, name)) is not None and not 0 < value < math.inf:
-            parser.error(f"--{name} must be a positive number, got {value}")
+            parser.error(f"--{name.replace('_', '-')} must be a positive number, got {value}")
     if not given.directory.is_dir():
         parser.error(f"--directory {given.directory} is not a directory")
     if given.charts and given.charts.exists() and not given.charts.is_dir():
         parser.error(f"--charts {given.charts} is not a directory")
     if given.cold and not os.access(DROP_CACHES, os.W_OK):
         parser.error(f"--cold cannot write {DROP_CACHES}: run it as root")
-    if (program := os.environ.get("JUICEFS")) and not shutil.which(program):
-        parser.error(f"JUICEFS={program} is not a program")
+    if (juicefs := os.environ.get("JUICEFS")) and not shutil.which(juicefs):
+        parser.error(f"JUICEFS={juicefs} is not a program")
+    if given.round_trip_ms:
+        if not given.groups or set(given.groups) - {"commands", "programs"}:
+            parser.error("--round-trip-ms is only for the groups commands and programs")
+        if os.geteuid() or not all(map(shutil.which, ("ip", "cc"))):
+            parser.error("--round-trip-ms needs root, and the programs ip and cc")
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
@@ -162,16 +179,17 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, commands, programs and dlio",
+        help="a column in distance, commands, programs, dlio and fleet",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
+    add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")
     add("--cold", action="store_true", help="drop the page cache before each command of scale")
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
     _check(parser, given)
     asked = given.groups or [
-        name for name in GROUPS if name not in {"checkpoints", "dlio", "scale"}
+        name for name in GROUPS if name not in {"checkpoints", "dlio", "scale", *ALIASES["fleet"]}
     ]
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
@@ -191,14 +209,29 @@ async def run(given: argparse.Namespace) -> None:
         group = GROUPS[name]
         seconds, repeats = given.seconds or group.seconds, given.repeats or group.repeats
         facts = machine(directory)
+        if given.round_trip_ms:
+            facts["round_trip_ms"] = network.round_trip_ms()
         works, places = given.work or (), given.place or ()
         bench = Bench(
             directory, seconds, repeats, facts, builds, works, places, given.charts, given.cold
         )
         if lines := await group.run(bench):
             measured[name] = lines
-    goals.show(measured, builds)
+    goals.show(measured, builds, given.round_trip_ms or 0)
+
+
+def main() -> None:
+    """Run the command line."""
+    given = parse()
+    with ExitStack() as stack:
+        if given.round_trip_ms:
+            Etcd.missing()  # compiles it while the registries are reachable
+            if "programs" in given.groups:
+                program("minio")
+                program("redis")
+            stack.enter_context(network.delayed(given.round_trip_ms))
+        uvloop.run(run(given))
 
 
 if __name__ == "__main__":
-    uvloop.run(run(parse()))
+    main()

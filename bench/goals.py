@@ -32,6 +32,8 @@ class Goal(NamedTuple):
     peer: str
     group: str
     limits: dict[str, float]
+    round_trip_ms: float = 0
+    """The `--round-trip-ms` of the runs that it judges."""
 
 
 GOALS: Final = (
@@ -71,6 +73,11 @@ GOALS: Final = (
     Goal(
         "plain mount, empty files / tar x / git clone, time",
         *(ON_ETCD, "programs", dict.fromkeys(("create", "tar", "git-clone"), 0.7)),
+    ),
+    Goal(
+        "plain mount, round trip of 1 ms, empty files / tar x / git clone, time",
+        *(ON_ETCD, "programs", dict.fromkeys(("create", "tar", "git-clone"), 0.7)),
+        round_trip_ms=1,
     ),
     Goal(
         "live mount, epoch / 256 MiB again, time",
@@ -159,11 +166,11 @@ def cells(goal: Goal, lines: Sequence[Line], peer: str) -> list[str]:
     return [" / ".join(column) for column in zip(*found, strict=True)]
 
 
-def show(measured: dict[str, list[Line]], builds: Sequence[Build]) -> None:
+def show(measured: dict[str, list[Line]], builds: Sequence[Build], round_trip_ms: float) -> None:
     """Print the goals of the groups that ran."""
     rows = []
     for goal in GOALS:
-        if goal.group in measured:
+        if goal.group in measured and goal.round_trip_ms == round_trip_ms:
             peer = builds[1].name if goal.peer == AGAINST and builds[1:] else goal.peer
             rows.append([goal.label, peer, *cells(goal, measured[goal.group], peer)])
     if rows:

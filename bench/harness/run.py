@@ -92,6 +92,8 @@ class Bench:
         """Draw this checkout beside its peers, if the run asks for charts."""
         if self.charts:
             note += f" Medians of {self.repeats} turns; all processes share {os.cpu_count()} cores."
+            if delay := self.facts.get("round_trip_ms"):
+                name, title = f"{name}-delayed", f"{title}, round trip in ms: {delay}"
             self.charts.mkdir(parents=True, exist_ok=True)
             (self.charts / f"{name}.svg").write_text(draw(title, note, lines, [NOKV, *peers]))
 

@@ -13,6 +13,9 @@ from nokv.types import locks as k
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
 from nokv.types.encryption import SetKmsKey
@@ -40,6 +43,7 @@ from nokv_model.core.tree import Key
 from nokv_model.ops import (
     attributes,
     backups,
+    certificates,
     copying,
     importing,
     locking,
@@ -151,6 +155,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     CreateToken: tokens.create_token,
     ExtendToken: tokens.extend_token,
     ContinueToken: tokens.continue_token,
+    RevokeCertificate: certificates.revoke,
     RevokeToken: tokens.revoke_token,
     c.CreateBackup: backups.create_backup,
     c.FinishBackup: backups.finish_backup,

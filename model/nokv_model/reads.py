@@ -21,6 +21,9 @@ from nokv.types import reads as r
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.certificates import (
+    ListRevoked,
+)
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import GetDelegation
@@ -73,6 +76,7 @@ from nokv_model.file_history import generations
 from nokv_model.find_foreign import find_foreign
 from nokv_model.ops import (
     backups,
+    certificates,
     locking,
     logs,
     place_on_shard,
@@ -135,6 +139,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return SourcesReply(tuple(one for _, one in sorted(state.sources.items())))
         case FindForeign():
             return find_foreign(state, cluster_ns, caller, read)
+        case ListRevoked():
+            return certificates.read_revoked(state, read)
         case GetTokens() | ListTokens():
             return tokens.read_tokens(state, cluster_ns, read)
         case FindScopes():
@@ -482,7 +488,8 @@ def _sessions(state: State, cluster_ns: int, read: r.ListSessions) -> r.Sessions
             last = reply.consumed[-1][1]
             cut = last if state.sessions[number].published(last) else 0
             break
-    return r.SessionsReply(tuple(page), len(page) < len(numbers), cluster_ns, cut)
+    more = len(page) < len(numbers)
+    return r.SessionsReply(tuple(page), more, cluster_ns, cut, state.owner_epochs[-1])
 
 
 def _events(

@@ -40,6 +40,7 @@ class Remedy(StrEnum):
     GIVE_TIME = "give nanoseconds since 1970, or NOW"
     LIST_SNAPSHOTS = "list the snapshots: nokv snapshot list"
     MERGE = 'use mode "merge", or publish to a directory in it'
+    NEW_CERTIFICATE = "ask the operator of the cluster for another one, then connect again"
     NO_LIMIT = "use None for no limit"
     NORMALIZE_PATH = "resolve it first: posixpath.normpath"
     OPEN_AGAIN = "open it again, or read it inside fs.pinned()"
@@ -520,7 +521,7 @@ class Forbidden(NokvError, PermissionError):
 
 
 class TokenRefused(Forbidden):
-    """The token is unknown, revoked or has expired, or the cluster requires one."""
+    """The token is missing, unknown, revoked or expired, or the certificate is revoked."""
 
     code, errno_value = 73, errno.EACCES
     default_hint = "ask the operator of the cluster for a token: nokv token create"

@@ -16,6 +16,7 @@ from tests.cluster.conftest import Done
 from tests.cluster.test_continuous import wait_until
 
 import nokv
+from nokv import connect_sync
 from nokv.cli.admin.fsck import EXIT_DAMAGED, EXIT_REPAIRED
 from nokv.cli.main import main
 from nokv.client.fs import AsyncClient
@@ -108,12 +109,15 @@ def test_what_waits_is_shown_and_goes_when_nothing_keeps_it(cluster: LocalCluste
     assert "freed " in run("gc", "status").out
 
 
-def dead_session(run: Gc) -> int:
+def dead_session(cluster: LocalCluster, run: Gc) -> int:
     """A session that ended, long enough ago for its uploads to be judged."""
+    with connect_sync(cluster.addresses) as fs:
+        fs.write_bytes(f"/uploaded-{fs.session_id()}", bytes(range(256)) * 64)
+        session = fs.session_id()
     while True:
         for row in run("gc", "pending", "--sessions", "--json").json():
-            if row["why"] == "answers":
-                return int(row["session"], 16)
+            if row["why"] == "answers" and int(row["session"], 16) == session:
+                return session
 
 
 def stray(cluster: LocalCluster, session: int, upload: int) -> Path:
@@ -133,7 +137,7 @@ def stray(cluster: LocalCluster, session: int, upload: int) -> Path:
 
 def test_orphans_are_shown_with_proof_and_go(cluster: LocalCluster, run: Gc) -> None:
     write(cluster, "/kept")
-    session = dead_session(run)
+    session = dead_session(cluster, run)
     kept = bodies(cluster)
     lost = stray(cluster, session, 900)
     (row,) = run("gc", "orphans", "--dry-run", "--json").json()
@@ -154,7 +158,7 @@ def test_fsck_says_how_it_ended(cluster: LocalCluster, run: Gc) -> None:
     done = run("fsck", "--deep")
     assert (done.code, done.out.splitlines()[-1]) == (0, "clean")
     assert run("fsck", "--repair").code == 2
-    never_known = stray(cluster, dead_session(run) & ~0xFFFF_FFFF | 0xFFFF, 1)
+    never_known = stray(cluster, dead_session(cluster, run) & ~0xFFFF_FFFF | 0xFFFF, 1)
     published = run("fsck", "--deep", "--json").json()[0]
     assert (published["unjudged"], published["damaged"]) == (1, 0)
     never_known.unlink()

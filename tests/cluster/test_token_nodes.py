@@ -18,13 +18,24 @@ from tests.cluster.test_backup import RestoredNode, make
 from nokv.cli.main import main
 from nokv.client import ClientConfig, TlsFiles, connect
 from nokv.client.connect import Connecting
-from nokv.errors import Forbidden, NokvError, NotFound, NotReady, TokenRefused
+from nokv.errors import (
+    Forbidden,
+    NokvError,
+    NotFound,
+    NotReady,
+    Overloaded,
+    ResultTooLarge,
+    TokenRefused,
+)
 from nokv.local.cluster import LocalCluster, probe
 from nokv.local.folder import ClusterFolder
+from nokv.types.commands import Command, OpenSession
+from nokv.types.values import Caller
 from nokv.wire.address import parse_address
+from nokv.wire.codec import encode_command, expect, result_codec
 from nokv.wire.connection import RpcConnection
 from nokv.wire.framing import frame
-from nokv.wire.rpc import PROTOCOL, Hello, Role
+from nokv.wire.rpc import PROTOCOL, Hello, Propose, ResultsReply, Role
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import client_context
 from nokv_replication import frames
@@ -113,6 +124,35 @@ def test_a_token_works_at_once_and_ends_at_every_process(cluster: LocalCluster) 
                 with pytest.raises(TokenRefused):  # noqa: PT012 - until its own connection ends
                     while True:
                         await fs.stat(path)
+
+    asyncio.run(test())
+
+
+def test_each_token_has_its_own_limit_of_clients(cluster: LocalCluster) -> None:
+    async def sessions(secret: str) -> int:
+        ops = (OpenSession(os.urandom(16), 60 * 10**9, 9999) for _ in range(140))
+        batch = Propose(tuple(encode_command(Command(1, 0, 0, 0, Caller(), op)) for op in ops))
+        async with holder(cluster, secret) as fs:
+            reply = await (await fs.core.shards.core(1)).router.call_leader(batch, PATIENCE_S)
+        outcomes = expect(reply, ResultsReply).outcomes
+        codes = [result_codec.decode(one.result).code for one in outcomes]
+        assert set(codes) == {0, ResultTooLarge.code}
+        return codes.count(0)
+
+    async def test() -> None:
+        async with client(cluster) as fs:
+            one, usual, many = [
+                await fs.tokens.create(f"for-{n}", write="/data/v", user=1000, clients=n)
+                for n in (1, None, 135)
+            ]
+            assert [await sessions(made.secret) for made in (many, usual)] == [135, 128]
+            ends = await ends_everywhere(cluster, one.secret)
+            with pytest.raises(Overloaded):
+                await end_at(cluster, one.secret, 1, 1)
+            assert {each.name: each.clients for each in await fs.tokens.list()}["for-135"] == 135
+            for made in (one, usual, many):
+                await fs.tokens.revoke(made.info.name)
+            await asyncio.gather(*ends)
 
     asyncio.run(test())
 

@@ -71,6 +71,15 @@ def test_a_resumed_job_reads_the_same_files_or_raises(fs, top):
         run.load({"data": Dataset(top)})
 
 
+@pytest.mark.usefixtures("fs")
+def test_a_program_may_change_the_paths(top):
+    data = Dataset(top, pattern="cat/*")
+    assert b"4.jpg" not in pickle.dumps(data)
+    data.paths.reverse()
+    data.paths = [*data.paths[:2], "dog/3.jpg"]
+    assert list(data) == [(one, FILES[one]) for one in ("cat/4.jpg", "cat/3.jpg", "dog/3.jpg")]
+
+
 def recorded(*_datasets):
     return json.loads(json.dumps(record_datasets()))
 

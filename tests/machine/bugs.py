@@ -289,7 +289,7 @@ def floors_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) ->
 
 @plant("history", "the collector does not look at leases", (collect_objects, "is_safe"))
 def leases_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
-    return original(drop, msgspec.structs.replace(guards, leases={}), grace_ns)
+    return original(drop, msgspec.structs.replace(guards, has_lease=lambda *_: False), grace_ns)
 
 
 @plant("history", "a sweep deletes the open uploads of a live session", (Collector, "_end_of"))

@@ -5,6 +5,7 @@ They also compare states with `Diff`, and list generations with `History`.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
 from tests.machine.drawing import CALLERS, Drawing, anything, regular, view_root
 from tests.machine.rules import DAY_NS, SECOND_NS, NamespaceMachine, rule
 from tests.machine.world import ROOT, internal
@@ -12,8 +13,12 @@ from tests.machine.world import ROOT, internal
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types import tokens as t
+from nokv.types.certificates import (
+    ListRevoked,
+    RevokeCertificate,
+)
 from nokv.types.diffs import Diff, History
-from nokv.types.formats import RENEWAL_FORMAT
+from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, TOKEN_LIMITS_FORMAT
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
 
@@ -41,6 +46,9 @@ class OperatorMachine(NamespaceMachine):
             digest, uid = draw.often(DIGESTS, (b"short",)), draw.often((1, 1, 1, 2), (0,))
             scopes = draw.often(((READ,), (READ, PRIVATE)), ((), (PRIVATE,), (Scope(9, 1),)))
             create = t.CreateToken(name, digest, uid, 1, draw.one(((), (1,))), scopes, ttl_ns)
+            if self.world.model.state.format >= TOKEN_LIMITS_FORMAT:
+                own = draw.often(((0, 0), (4000, 0), (1, 100)), ((-1, 0), (2**40, 0), (0, 101)))
+                create = replace(create, limits=t.TokenLimits(*own))
             ops = [create, create, t.RevokeToken(name)]
             if self.world.model.state.format >= RENEWAL_FORMAT:
                 ops.append(t.ExtendToken(name, ttl_ns))
@@ -54,6 +62,13 @@ class OperatorMachine(NamespaceMachine):
             first, last = (draw.often([one.digest for one in known], DIGESTS) for _ in range(2))
             op, caller = t.ContinueToken(first, last), draw.one(known).caller
             self.queue(draw, "ContinueToken", c.Command(c.COMMAND_FORMAT, 0, 0, 0, caller, op))
+
+    @rule
+    def revoke_certificate(self, draw: Drawing) -> None:
+        if self.world.model.state.format >= REVOKED_FORMAT:
+            serial = draw.often(("", "", "0", "a1"), ("01", "A", "f" * 41))
+            self._operate(draw, RevokeCertificate(draw.often(NAMES, BAD_NAMES), serial))
+            self.world.read(ROOT, ListRevoked(draw.one((0, 0, 1, -1))))
 
     @rule
     def make_scope(self, draw: Drawing) -> None:

@@ -110,7 +110,10 @@ class DirectRouter(Router):
 
     leader = property(lambda self: self._connection)  # type: ignore[assignment]
 
-    def pick(self) -> RpcConnection:
+    def connect_to_all(self) -> None:
+        """Do nothing: there are no sockets."""
+
+    def pick(self, **_: bool) -> RpcConnection:
         return self._connection
 
     async def find_leader(self, timeout_s: float, of_s: float = 0.0) -> RpcConnection:

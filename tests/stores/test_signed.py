@@ -45,11 +45,20 @@ from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import claim_volume
 from nokv.server.signer.store import SignerStore
 from nokv.testing.s3server import S3Server
-from nokv.types.limits import BLOCK_BYTES, FILE_BYTES_MAX, SUM_BYTES
+from nokv.types.limits import BLOCK_BYTES, FILE_BYTES_MAX, SIGNED_READS_MAX, SUM_BYTES
 from nokv.types.reads import GetSession, SessionReply
 from nokv.types.tokens import Ticket
 from nokv.wire.connection import RpcConnection
-from nokv.wire.rpc import SIGNER, GetObject, ObjectReply, OpenStore, PutObject, Status, StoreReply
+from nokv.wire.rpc import (
+    SIGNER,
+    GetObject,
+    ObjectReply,
+    OpenStore,
+    PutObject,
+    SignReads,
+    Status,
+    StoreReply,
+)
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import files_from_environment
 
@@ -317,10 +326,15 @@ def test_a_ticket_counts_for_one_token_object_and_range(volume: Volume) -> None:
                 await one.signer.call(Status())
             with pytest.raises(BadRequest):
                 await one.fs.core.router.call_leader(good, 5.0)
-            for secret in (b"", volume.cluster.folder.token.encode()):
+            for secret in (b"", b"a wrong admin secret"):
                 hello, tls = hello_with(secret, "", ""), one.fs.core.router.tls
                 with pytest.raises(Forbidden):
                     await RpcConnection.connect(one.signer.address, hello, shard=SIGNER, tls=tls)
+            hello = hello_with(volume.cluster.folder.token.encode(), "", "")
+            operator = await RpcConnection.connect(one.signer.address, hello, shard=SIGNER, tls=tls)
+            with pytest.raises(Forbidden):
+                await operator.call(OpenStore())
+            await operator.close()
 
     asyncio.run(run())
 
@@ -502,6 +516,23 @@ def test_with_a_short_grace_the_node_carries_all(s3: S3Server) -> None:
         await store.create("a", b"3")
         assert await store._store.get("a") == b"1"
         await store.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.long
+def test_a_batch_signs_only_reads_with_tickets(volume: Volume) -> None:
+    async def run() -> None:
+        async with agent(volume.cluster) as one, agent(volume.cluster) as other:
+            await one.fs.write_bytes(f"{one.home}/a", bytes_of(20_000))
+            await one.fs.truncate(f"{one.home}/a", 10_000)
+            good = await one.request_for("a")
+            batch = SignReads((good, replace(good, length=10_001), replace(good, tickets=())))
+            first, *rest = (await one.signer.call(batch)).addresses
+            assert (bool(first), rest) == (bool((await one.ask(good)).url), [None, None])
+            assert not any((await other.signer.call(batch)).addresses)
+            with pytest.raises(InvalidArgument):
+                await one.signer.call(SignReads((good,) * (SIGNED_READS_MAX + 1)))
 
     asyncio.run(run())
 

@@ -37,6 +37,10 @@ from nokv.types import (
 )
 from nokv.types import reads as r
 from nokv.types import views as v
+from nokv.types.certificates import (
+    ListRevoked,
+    RevokeCertificate,
+)
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
@@ -676,6 +680,7 @@ REFUSED: dict[type, Builder] = {
     tokens.CreateToken: lambda d: tokens.CreateToken(
         d.label(), bytes(32), UID, UID, (), tuple(d.world.paths), 0
     ),
+    RevokeCertificate: lambda _: RevokeCertificate("laptop"),
     tokens.RevokeToken: lambda _: tokens.RevokeToken("agent"),
     tokens.ExtendToken: lambda _: tokens.ExtendToken("agent", 0),
     tokens.ContinueToken: lambda _: tokens.ContinueToken(bytes(32), bytes(32)),  # without a secret
@@ -707,6 +712,7 @@ REFUSED: dict[type, Builder] = {
     gc.GetWaiting: lambda _: gc.GetWaiting(),
     gc.ListWaitingSessions: lambda _: gc.ListWaitingSessions(),
     tokens.GetTokens: lambda d: tokens.GetTokens((d.world.caller.token,)),
+    ListRevoked: lambda _: ListRevoked(),
     tokens.ListTokens: lambda _: tokens.ListTokens(),
     ListSources: lambda _: ListSources(),
     FindForeign: lambda d: FindForeign(d.view()),

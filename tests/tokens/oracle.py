@@ -276,6 +276,10 @@ class Writes:
     def _meta(self, key: bytes, old: bytes | None, new: bytes | None) -> bool:
         if key.startswith(keys.SNAPSHOT_PREFIX):
             return self._snapshot(key.removeprefix(keys.SNAPSHOT_PREFIX).decode(), old, new)
+        if key.startswith((keys.READING_PREFIX, keys.LEASED_PREFIX)):
+            return self._is_own(int.from_bytes(key[-8:], "big"))
+        if key.startswith(keys.TOKEN_COUNT_PREFIX):
+            return key == keys.token_count(self.token)
         if key.startswith(keys.DELEGATION_PREFIX):
             is_recall = new is not None and records.decode_delegation(new).recalled
             return bool(is_recall) or keys.delegation_parts(key)[0] in self.rights.read

@@ -40,7 +40,14 @@ def test_the_rows_of_tokens_remain_consistent(seed: int) -> None:
 
 @pytest.mark.parametrize(
     "prefix",
-    [keys.TOKEN_PREFIX, keys.TOKEN_NAME_PREFIX, keys.TOKEN_SESSION_PREFIX, keys.SCOPE_PREFIX],
+    [
+        keys.TOKEN_PREFIX,
+        keys.TOKEN_NAME_PREFIX,
+        keys.TOKEN_SESSION_PREFIX,
+        keys.SCOPE_PREFIX,
+        keys.TOKEN_COUNT_PREFIX,
+        keys.READING_PREFIX,
+    ],
 )
 def test_a_missing_row_is_noticed(prefix: bytes) -> None:
     twins = built(0).twins

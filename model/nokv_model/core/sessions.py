@@ -12,6 +12,9 @@ from nokv.errors import (
     UploadRefused,
     WindowFull,
 )
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.commands import INTERNAL_OPS, Command, EndBackup, ExpireSession, OpenSession
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
@@ -34,6 +37,7 @@ _SESSIONLESS: tuple[type, ...] = (
     ContinueToken,
     EndBackup,
     SetKmsKey,
+    RevokeCertificate,
     SetStreaming,
     *INTERNAL_OPS,
 )

@@ -6,13 +6,16 @@ import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from nokv.types.certificates import (
+    Revocation,
+)
 from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.reads import BackupRow, Event
 from nokv.types.schedules import Counts
 from nokv.types.shards import ListedShard
 from nokv.types.sources import Source
-from nokv.types.tokens import Token
+from nokv.types.tokens import Token, TokenLimits
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 from nokv_model.core.body import Content, ObjectName, objects_of
@@ -277,6 +280,8 @@ class State:
     damaged: tuple[int, ...] = ()
     sources: dict[int, Source] = field(default_factory=dict)
     tokens: dict[int, Token] = field(default_factory=dict)
+    revocations: tuple[Revocation, ...] = ()
+    token_limits: dict[int, TokenLimits] = field(default_factory=dict)
     heirs: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Token -> the tokens that continue it."""
     scopes: dict[int, int] = field(default_factory=dict)
@@ -312,6 +317,7 @@ class State:
             appeared=dict(self.appeared),
             sources=dict(self.sources),
             tokens=dict(self.tokens),
+            token_limits=dict(self.token_limits),
             heirs=dict(self.heirs),
             scopes=dict(self.scopes),
             backups=dict(self.backups),

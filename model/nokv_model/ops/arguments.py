@@ -16,6 +16,9 @@ from nokv.types import commands as c
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
 from nokv.types.delegations import Delegate
 from nokv.types.inline import RANGES_MAX, MoveInline
@@ -55,7 +58,7 @@ from nokv_model.core.access import FROZEN, check_at, check_name
 from nokv_model.core.body import WHOLE, check_body, packed
 from nokv_model.core.locks import check_lock
 from nokv_model.core.tree import file_type
-from nokv_model.ops import backups, tokens
+from nokv_model.ops import backups, certificates, tokens
 from nokv_model.ops.importing import check_import, check_source
 
 PERMISSIONS = 0o7777
@@ -208,6 +211,8 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
 
 def _check_operator(op: c.Op | c.InnerOp) -> None:
     match op:
+        case RevokeCertificate():
+            certificates.check(op)
         case CreateToken() | ExtendToken() | RevokeToken():
             tokens.check(op)
         case SetSchedule():

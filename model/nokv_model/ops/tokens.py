@@ -26,6 +26,8 @@ def check(op: t.CreateToken | t.ExtendToken | t.RevokeToken) -> None:
         shared = [one for one in op.scopes if one.kind != ScopeKind.PRIVATE]
         is_valid &= op.uid > 0 and len(op.digest) == 32 and 1 <= len(shared) <= limits.SCOPES_MAX
         is_valid &= all(one.kind in tuple(ScopeKind) and one.number > 0 for one in op.scopes)
+        is_valid &= 0 <= op.limits.clients <= limits.TOKEN_CLIENTS_MAX
+        is_valid &= 0 <= op.limits.share_percent <= 100
     if not is_valid:
         raise InvalidArgument("an invalid token")
 
@@ -39,6 +41,7 @@ def create_token(step: Step, op: t.CreateToken) -> Done:
         raise AlreadyExists("a token has that name or id")
     state.tokens = {number: state.tokens[number] for number in _listed(state, step.cluster_ns)}
     state.heirs = {number: some for number, some in state.heirs.items() if number in state.tokens}
+    state.token_limits[t.id_of(op.digest)] = op.limits
     until_ns = op.ttl_ns and step.cluster_ns + op.ttl_ns
     rights = op.uid, op.gid, op.groups, op.scopes
     return _store(state, t.Token(op.name, op.digest, *rights, step.wall_ns, until_ns))
@@ -95,7 +98,9 @@ def read_tokens(state: State, cluster_ns: int, read: t.GetTokens | t.ListTokens)
         found = [number for number in read.ids if number in state.tokens]
     page = found[: limits.TOKENS_A_PAGE]
     heirs = tuple((number, state.heirs[number]) for number in page if number in state.heirs)
-    return t.TokensReply(tuple(state.tokens[one] for one in page), cluster_ns, page != found, heirs)
+    own = tuple((n, state.token_limits[n]) for n in page if state.token_limits[n] != t.NO_LIMITS)
+    rows = tuple(state.tokens[one] for one in page)
+    return t.TokensReply(rows, cluster_ns, page != found, heirs, own)
 
 
 def _store(state: State, token: t.Token) -> Done:

@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from nokv.errors import ConfigError
-from nokv.wire.identity import ANY, NAME, Identity
+from nokv.errors import ConfigError, Forbidden
+from nokv.wire.identity import ANY, NAME, Identity, identity_of
 
 CA_DAYS: Final = 3650
 LEAF_DAYS: Final = 365
@@ -105,6 +105,19 @@ def days_left(pem: bytes, now: dt.datetime) -> int:
         return (x509.load_pem_x509_certificate(pem).not_valid_after_utc - now).days
     except ValueError:
         return 0
+
+
+def identity_in(path: Path) -> Identity:
+    """Return the node or client that a certificate file names. Raises ConfigError."""
+    try:
+        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+        return identity_of({"subjectAltName": [("URI", uri) for uri in uris]})
+    except (ValueError, x509.ExtensionNotFound, Forbidden):
+        raise ConfigError(f"{path} is not the certificate of a client or node") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from None
 
 
 def _sign(

@@ -193,7 +193,7 @@ GROUPS: Final = {
         "token": Command(
             "nokv.cli.admin.token", "create, list and revoke access tokens for agents and teams"
         ),
-        "certs": Command("nokv.cli.admin.certs", "create TLS certificates for nodes and clients"),
+        "certs": Command("nokv.cli.admin.certs", "create and revoke TLS certificates"),
     },
     "backup and repair": {
         "backup": Command(

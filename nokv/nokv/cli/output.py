@@ -168,3 +168,14 @@ def progress(
         task = bar.add_task(what, total=total)
         with listening(lambda text: bar.update(task, description=text)):
             yield lambda done: bar.update(task, advance=done, description=what)
+
+
+def table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    """Return a table as text, with aligned columns."""
+    full = [r for r in rows if len(r) <= 3 or any(r[3:])]
+    widths = [max(len(row[i]) for row in [head, *full]) for i in range(len(head))]
+    lines = [
+        "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))
+        for row in [head, *rows]
+    ]
+    return "\n".join(line.rstrip() for line in lines)

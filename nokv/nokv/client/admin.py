@@ -1,4 +1,4 @@
-"""Administration of a cluster's members: add, promote and remove nodes, move leadership.
+"""Administration of a cluster: change members, move leadership, list and revoke clients.
 
 `nokv member` uses it, and programs can too. Each change goes to the leader and returns once it is
 committed. It is safe to repeat a change.
@@ -14,6 +14,13 @@ from contextlib import asynccontextmanager
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
+from nokv.client.cluster.connected import (
+    Answer,
+    ClientList,
+    ask_all,
+    check_certificate_name,
+    merged,
+)
 from nokv.client.cluster.node_routing import Router, in_shard, parse_cluster, waiting_log
 from nokv.errors import (
     ChangeRefused,
@@ -21,9 +28,19 @@ from nokv.errors import (
     InvalidArgument,
     NokvError,
     NotFound,
+    NotSupported,
     Unavailable,
 )
+from nokv.types.certificates import (
+    ListRevoked,
+    Revocation,
+    RevokeCertificate,
+    RevokedReply,
+    plain_serial,
+)
 from nokv.types.commands import Op
+from nokv.types.formats import REVOKED_FORMAT
+from nokv.types.limits import UINT63_MAX
 from nokv.types.shards import (
     MEMBERS_MAX,
     JoinShard,
@@ -66,6 +83,9 @@ HAND_OVER_PAUSE_MAX_S: Final = 1.0
 """Longest pause between two attempts. Each attempt may block writes for an election timeout."""
 
 CONNECT_S: Final = 10.0
+
+REVOKE_S: Final = 2.0
+"""How long a revocation waits for all processes to enforce it."""
 
 REPORT_S: Final = 5.0
 """After this time, a wait logs its reason. Each further report takes twice as long."""
@@ -270,6 +290,65 @@ class Admin:
                     raise
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, HAND_OVER_PAUSE_MAX_S)
+
+    # ------------------------------------------------------------ clients
+
+    async def clients(self) -> ClientList:
+        """Return the clients of all nodes, shards and signers. It needs the admin secret."""
+        return merged(await self._ask_all())
+
+    async def revoke_certificate(self, name: str, *, serial: str = "") -> tuple[str, ...]:
+        """Refuse a client's certificates for ever, and end their connections on all shards.
+
+        Return the processes that have not confirmed it within two seconds, each with the reason.
+        They refuse the client once their node has caught up with shard 0.
+
+        Args:
+            name: the client's name, or the URI in its certificate. A name that is probably
+                mistyped is refused, unless it is written as `client/NAME`.
+            serial: the hexadecimal serial number of one certificate. Without it, all certificates
+                with this name are revoked, including future ones.
+
+        Raises:
+            InvalidArgument: it is the certificate of a node, of another cluster, or of this
+                connection.
+            NotSupported: some nodes run an older version.
+        """
+        status = await self.status()
+        is_exact = "/" in name
+        name = name.removeprefix(f"nokv://{status.cluster}/").removeprefix("client/")
+        if name.startswith("nokv://"):
+            raise InvalidArgument("{!r} is not of cluster {}", name, status.cluster)
+        if name.startswith("node/"):
+            hint = "if its key has leaked, switch to a new certificate authority"
+            raise InvalidArgument("a node's certificate cannot be revoked", hint=hint)
+        if not (name + serial).isascii():
+            raise InvalidArgument("a name and a serial number have only ASCII characters")
+        if status.format < REVOKED_FORMAT:
+            message = "this cluster is too old to revoke certificates"
+            raise NotSupported(message, hint="upgrade all nodes")
+        if not is_exact:
+            check_certificate_name(name, (await self.clients()).clients)
+        await self._run(RevokeCertificate(name, plain_serial(serial)))
+        count, waiting = len(await self.revoked_certificates()), _Waiting(REVOKE_S)
+        while True:
+            late = [one for one in await self._ask_all(UINT63_MAX) if one.revoked < count]
+            if all(one.error for one in late) or not await waiting.pause("some nodes are behind"):
+                return tuple(f"{one.place}: {one.error or 'it is behind'}" for one in late)
+
+    async def revoked_certificates(self) -> tuple[Revocation, ...]:
+        """Return the revocations, oldest first. It needs the admin secret."""
+        found: tuple[Revocation, ...] = ()
+        more = (await self.status()).format >= REVOKED_FORMAT
+        while more:
+            query = Query(Caller(), ListRevoked(len(found)))
+            page = expect((await self._router.query(query, self._timeout_s)).value, RevokedReply)
+            found, more = found + page.rows, bool(page.rows)
+        return found
+
+    async def _ask_all(self, after: int = 0) -> list[Answer]:
+        addresses = ",".join(node.address for node in self._router.nodes)
+        return await ask_all(addresses, self._router.cluster, self._token, self._router.tls, after)
 
     # ------------------------------------------------------------ further shards
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from nokv.client.arguments import CacheDir, Size, checked
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
+from nokv.client.cluster.known_cluster import KnownCluster
 from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.token_renewal import Renewal
 from nokv.client.fs import AsyncClient
@@ -59,13 +60,13 @@ class Connecting(Unawaited):
         self._cache = cache
         self._client: AsyncClient | None = None
 
-    async def _connect(self) -> AsyncClient:
+    async def _connect(self, known: KnownCluster | None = None) -> AsyncClient:
         files = self._tls or files_from_environment()
         files = files and TlsFiles(*map(_absolute, files))
         token = self._token
         secret = token.encode() if isinstance(token, str) else both(token.first, token.last)
         router = Router(
-            self._addresses,
+            self._addresses if known is None else known.addresses,
             cluster=self._cluster_id,
             agent=self._config.agent,
             rng=self._rng,
@@ -86,6 +87,8 @@ class Connecting(Unawaited):
         renewal = Renewal(router, None if isinstance(token, str) else token, core.rng)
         try:
             await renewal.look()  # after a fork or a reload, the token may be an old one
+            if known is not None:
+                core.assume(known)
             await core.start()
             if is_scoped(secret):
                 core.cancel_at_close(renewal.start())
@@ -165,7 +168,7 @@ def connect(
         InvalidArgument: immediately if another argument is wrong.
         Unavailable: immediately if the cluster of `nokv up` is stopped; when connecting if no node
             answers in time.
-        Overloaded: when connecting, if all nodes have their maximum number of connections.
+        Overloaded: when connecting, if no node has room for this client before the deadline.
         TokenRefused: when connecting or later, if the token is unknown or has ended.
         WrongCluster: when connecting, if the nodes belong to another cluster.
         NotSupported: when connecting with `root`, if the cluster's state format lacks it.

@@ -170,10 +170,14 @@ class SnapshotView(ReadOnlyHandle):
             if options.at_version not in (PRESENT, found.version):
                 message = f"snapshot {options.snapshot!r} was deleted and created again"
                 raise SnapshotGone(message)
-            self._base = without_dots(components(found.path))
-            self._options = options._replace(at_version=found.version)
-            self._found = found
+            return self._take(found)
         return self._found
+
+    def _take(self, found: SnapshotReply) -> SnapshotReply:
+        self._base = without_dots(components(found.path))
+        self._options = self._options._replace(at_version=found.version, snapshot=found.name)
+        self._found = found
+        return found
 
     async def _children(
         self, base: str, skip: Callable[[NokvError, str], None]
@@ -198,3 +202,10 @@ class SnapshotView(ReadOnlyHandle):
                 hint = f"the snapshot is of {shown_path(found.path)}"
                 raise NotFound("{} is not in snapshot {!r}", shown_path(path), self.name, hint=hint)
         return snapshot_address(self._core, found, parts[len(base) :], follow=follow)
+
+
+def view_of(core: Core, options: Options, snapshot: SnapshotReply) -> SnapshotView:
+    """Return a handle of a snapshot that was looked up before."""
+    view = SnapshotView(core, options)
+    view._take(snapshot)  # noqa: SLF001
+    return view

@@ -32,7 +32,8 @@ from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, 
 from nokv.client.arguments import Words, checked, checked_methods
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.core import ClientConfig, own_caller
-from nokv.client.connect import connect, find_cluster
+from nokv.client.cluster.known_cluster import KnownCluster
+from nokv.client.connect import Connecting, connect, find_cluster
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath
 from nokv.client.readonly import CHANGES, PinnedView, SnapshotView, refused
@@ -145,8 +146,10 @@ class Owner:
         """Support pickling: the copy connects by itself."""
         return Connection, (self._connecting,)
 
-    def client(self) -> AsyncClient:
+    def client(self, known: KnownCluster | None = None) -> AsyncClient:
         """Return the client. Connect it at the first call in this process.
+
+        With `known`, a new client connects only when it needs a node.
 
         Raises:
             Unavailable: no node answers, or the client was closed.
@@ -160,7 +163,7 @@ class Owner:
             if self._client is None:
                 self._start()
                 try:
-                    self._client = self.run(_awaited(self._connecting))
+                    self._client = self.run(_connected(self._connecting, known))
                 except BaseException:
                     self._stop()
                     raise
@@ -338,8 +341,11 @@ async def _cancel_others() -> None:
         await asyncio.wait(others, timeout=CANCEL_S)
 
 
-async def _awaited(make: Callable[[], Awaitable[T]]) -> T:
-    return await make()
+async def _connected(
+    make: Callable[[], Awaitable[AsyncClient]], known: KnownCluster | None
+) -> AsyncClient:
+    made = make()
+    return await (made._connect(known) if isinstance(made, Connecting) else made)  # noqa: SLF001
 
 
 async def _take(items: AsyncIterator[T], count: int) -> list[T]:
@@ -425,6 +431,11 @@ async def _apply(handle: H, work: Callable[[H], Awaitable[T]]) -> T:
 
 run_with = _sync(_apply)
 """Run a coroutine function with the asynchronous form of a synchronous object."""
+
+
+def start_lazily(fs: Client, known: KnownCluster) -> None:
+    """Start a forked or unpickled client without a connection, unless it has started already."""
+    fs._owner.client(known)  # noqa: SLF001
 
 
 def _itself(client: AsyncClient) -> AsyncClient:
@@ -951,10 +962,19 @@ class _SharedClient(Client):
         """Do nothing, because other objects use the connection. It ends with the last of them."""
 
 
+def job_config(ranks: int) -> ClientConfig:
+    """Return the settings of one of so many ranks, which all need the leader at the same moment."""
+    return ClientConfig(deadline_s=ClientConfig().deadline_s + ranks // 100)
+
+
 def own_client() -> Client:
     """Return the client of the default cluster that the objects of this process share."""
     (addresses, cluster_id), token = find_cluster(None, ""), find_token()
-    connecting = functools.partial(connect, addresses, cluster_id=cluster_id, token=token)
+    size = os.environ.get("WORLD_SIZE") or os.environ.get("SLURM_NTASKS", "")
+    config = job_config(int(size)) if size.isdecimal() and len(size) < 8 else None
+    connecting = functools.partial(
+        connect, addresses, cluster_id=cluster_id, token=token, config=config
+    )
     secret = token if isinstance(token, str) else token.first
     settings = frozenset(one for one in os.environ.items() if one[0].startswith("NOKV_"))
     key = addresses, cluster_id, secret, own_caller(), settings

@@ -23,11 +23,18 @@ from nokv.client.shard_placement import RESERVED_MODE, reserved_at
 from nokv.errors import AlreadyExists, InvalidArgument, NokvError, NotFound, NotSupported, quoted
 from nokv.paging import Pages
 from nokv.types.commands import Mkdir, RemoveTree, SetAttr
-from nokv.types.formats import RENEWAL_FORMAT, TOKEN_FORMAT
-from nokv.types.limits import PAGE_MAX, SCOPES_MAX, TOKEN_TTL_NS_MAX, TOKEN_TTL_NS_MIN
+from nokv.types.formats import RENEWAL_FORMAT, TOKEN_FORMAT, TOKEN_LIMITS_FORMAT
+from nokv.types.limits import (
+    PAGE_MAX,
+    SCOPES_MAX,
+    TOKEN_CLIENTS_MAX,
+    TOKEN_TTL_NS_MAX,
+    TOKEN_TTL_NS_MIN,
+)
 from nokv.types.shards import shard_of
 from nokv.types.tokens import (
     NEVER,
+    NO_LIMITS,
     PRIVATE_PREFIX,
     SECRET_PREFIX,
     CreateToken,
@@ -39,6 +46,7 @@ from nokv.types.tokens import (
     ScopeMade,
     ScopesReply,
     Token,
+    TokenLimits,
     TokensReply,
     hash_secret,
     id_of,
@@ -79,6 +87,10 @@ class TokenInfo(NamedTuple):
     """Seconds until it expires, negative afterwards. None: it lasts until it is revoked."""
     heirs: tuple[str, ...] = ()
     """Names of the active tokens that its clients have switched to. Only `list` sets this."""
+    clients: int | None = None
+    """Its own limit of clients, if it has one. `own` does not set this."""
+    share_percent: int | None = None
+    """Its own share of a shard's time, if it has one. `own` does not set this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +115,8 @@ class Tokens(Part):
         user: Account,
         groups: Accounts = (),
         expires_s: float | None = EXPIRES_S,
+        clients: int | None = None,
+        share_percent: int | None = None,
     ) -> NewToken:
         """Create an access token, which gives a client one user's rights in up to 16 scopes.
 
@@ -118,6 +132,10 @@ class Tokens(Part):
                 the user's own on this machine, or else has the same number.
             groups: its supplementary groups, by number or name.
             expires_s: seconds until it expires; None: never.
+            clients: how many clients may use it at once. The default is the nodes'
+                `auth.clients_max`, 128.
+            share_percent: its part of a shard's time while other clients are active. Above the
+                default of 25, they may keep less than half.
 
         Raises:
             AlreadyExists: an active token has this name.
@@ -129,6 +147,10 @@ class Tokens(Part):
         uid, gid = _user(user)
         gids = tuple(dict.fromkeys(find_group(str(one)) for one in groups))
         ttl_ns = _ttl_ns(expires_s)
+        limits = TokenLimits(
+            _limit("clients", clients, TOKEN_CLIENTS_MAX),
+            _limit("the share in percent", share_percent, 100),
+        )
         paths = [(ScopeKind.WRITE, one) for one in _listed(write)]
         paths += [(ScopeKind.READ, one) for one in _listed(read)]
         names = [snapshots] if isinstance(snapshots, str) else snapshots
@@ -136,6 +158,9 @@ class Tokens(Part):
             message = f"a token must have 1 to {SCOPES_MAX} scopes, got {count}"
             raise InvalidArgument(message, hint="name workspaces to write or read, or snapshots")
         await self._check_format()
+        if limits != NO_LIMITS and not await self._core.speaks(TOKEN_LIMITS_FORMAT):
+            message = "this cluster is too old for tokens with their own limits"
+            raise NotSupported(message, hint="upgrade all nodes, or raise auth.clients_max")
         await self._check_name(name)  # before a placed directory is converted
         core, options = self._core, self._options._replace(caller=Caller())
         scopes = [await _scope_at(core, options, kind, path) for kind, path in paths]
@@ -151,14 +176,15 @@ class Tokens(Part):
             await change(core, options, Mkdir(At(), RESERVED, RESERVED_MODE))
         try:
             scopes += [await _private(core, options, one, own, uid, gid) for one in places]
-            await self._do_in(0, CreateToken(name, digest, uid, gid, gids, tuple(scopes), ttl_ns))
+            op = CreateToken(name, digest, uid, gid, gids, tuple(scopes), ttl_ns, limits)
+            await self._do_in(0, op)
         except (InvalidArgument, AlreadyExists):  # after other errors, a worker removes them
             for place in places:
                 with suppress(NokvError):
                     await change(core, options, RemoveTree(at(place), own))
             raise
         token = Token(name, digest, uid, gid, gids, tuple(scopes), 0, ttl_ns)
-        return NewToken(secret, _info(token.caller, await self._places(scopes), ttl_ns, 0))
+        return NewToken(secret, _info(token.caller, await self._places(scopes), ttl_ns, 0, limits))
 
     async def list(self, *, ended: bool = False) -> tuple[TokenInfo, ...]:
         """Return the tokens by name. With `ended`, include those that ended in the last week."""
@@ -167,13 +193,15 @@ class Tokens(Part):
         pages = [page async for page in token_pages(self._core)]
         tokens = [one for page in pages for one in page.rows]
         heirs = dict(one for page in pages for one in page.heirs)
+        limits = dict(one for page in pages for one in page.limits)
         now_ns = await self._cluster_ns()
         active = {id_of(one.digest): one.name for one in tokens if not one.has_ended(now_ns)}
         tokens = [one for one in tokens if ended or not one.has_ended(now_ns)]
         places = await self._places(scope for one in tokens for scope in one.scopes)
         found = []
         for one in sorted(tokens, key=lambda one: (one.name, one.created_wall_ns)):
-            info = _info(one.caller, places, one.until_cluster_ns, now_ns)
+            own = limits.get(id_of(one.digest), NO_LIMITS)
+            info = _info(one.caller, places, one.until_cluster_ns, now_ns, own)
             names = (active[n] for n in heirs.get(id_of(one.digest), ()) if n in active)
             info = info._replace(heirs=tuple(names))
             found.append(info._replace(state="revoked") if one.is_revoked else info)
@@ -193,11 +221,13 @@ class Tokens(Part):
         if not await self._core.speaks(RENEWAL_FORMAT):
             raise NotSupported("this cluster is too old to extend tokens", hint="upgrade all nodes")
         await self._do_in(0, op)
-        pages = token_pages(self._core)
-        named = [one async for page in pages for one in page.rows if one.name == name]
+        pages = [page async for page in token_pages(self._core)]
+        limits = dict(one for page in pages for one in page.limits)
+        named = [one for page in pages for one in page.rows if one.name == name]
         token = max(named, key=lambda one: one.until_cluster_ns or math.inf)
         places = await self._places(token.scopes)
-        return _info(token.caller, places, token.until_cluster_ns, await self._cluster_ns())
+        own = limits.get(id_of(token.digest), NO_LIMITS)
+        return _info(token.caller, places, token.until_cluster_ns, await self._cluster_ns(), own)
 
     async def revoke(self, name: str) -> None:
         """Revoke a token. Every node closes its connections within two seconds.
@@ -258,14 +288,28 @@ def token_pages(core: Core) -> AsyncIterator[TokensReply]:
     )
 
 
-def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) -> TokenInfo:
+def _info(
+    caller: Caller,
+    places: dict[Scope, str],
+    end_ns: int,
+    now_ns: int,
+    limits: TokenLimits = NO_LIMITS,
+) -> TokenInfo:
     grant = caller.grant
     assert grant is not None
     scopes = [ScopeInfo(ScopeKind(s.kind).name.lower(), places.get(s, "")) for s in grant.scopes]
     left_s = None if end_ns == NEVER else (end_ns - now_ns) / 1e9
     state = "active" if left_s is None or left_s > 0 else "expired"
     user = caller.uid, caller.gid, caller.groups
-    return TokenInfo(grant.name, label_of(grant.token), *user, tuple(scopes), state, left_s)
+    info = TokenInfo(grant.name, label_of(grant.token), *user, tuple(scopes), state, left_s)
+    return info._replace(clients=limits.clients or None, share_percent=limits.share_percent or None)
+
+
+def _limit(name: str, value: int | None, highest: int) -> int:
+    if value is not None and not 1 <= value <= highest:
+        message = f"{name} must be from 1 to {highest:,}, got {value}"
+        raise InvalidArgument(message)
+    return value or 0
 
 
 def _ttl_ns(expires_s: float | None) -> int:

@@ -408,9 +408,9 @@ class Watch:
             await asyncio.sleep(pause)
 
     def _order(self, failed: Node | None) -> list[Node]:
-        """Return the nodes in the order to try them: the leader first, the failed one last.
+        """Return the nodes in the order to try them: connected ones first, the failed one last.
 
-        Followers learn of an idle cluster's commits up to 5 ms after the leader.
+        The leader is best, because followers learn of an idle cluster's commits up to 5 ms later.
         """
         router = self._core.router
         if self._options.node is not None:

@@ -60,8 +60,8 @@ class Endpoint(_Section, frozen=True, kw_only=True):
 class RpcConfig(Endpoint, frozen=True, kw_only=True):
     """The port for clients, and its limits."""
 
-    connections_max: Count = 1024
-    """Open connections; the node refuses any further one at once."""
+    connections_max: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
+    """Connections to each shard. 0: about half the limit of open files, at most 65,536."""
     requests_per_connection_max: Count = 2048
     """Unanswered requests of one connection; above it the node stops reading from it."""
     requests_max: Count = 16_384
@@ -70,7 +70,7 @@ class RpcConfig(Endpoint, frozen=True, kw_only=True):
     """Bytes of all unanswered requests; above it requests fail with Overloaded."""
     deadline_ms: Millis = 30_000
     """Deadline of a request that names none, and the longest that a request may name."""
-    hello_ms: Millis = 5_000
+    hello_ms: Millis = 15_000
     """The node closes a connection that has not sent its hello by then."""
 
 
@@ -203,7 +203,7 @@ class AuthConfig(_Section, frozen=True, kw_only=True):
     """Bytes that one token may have stored through this node and not published. This also limits
     the size of its files."""
     clients_max: Annotated[int, msgspec.Meta(ge=1, le=16_384)] = SESSIONS_PER_TOKEN_MAX
-    """Clients of one token. Each rank of a job counts, and each worker of its data loaders."""
+    """Clients of a token that was created without `--clients`."""
 
 
 class BackupConfig(_Section, frozen=True, kw_only=True):

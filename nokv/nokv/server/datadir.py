@@ -40,6 +40,8 @@ NEW_VOLUME_FILE: Final = "new-volume"
 """Empty. The node is an initial member of a volume whose continuous backup is on by default."""
 SIGNER_FOLDER: Final = "signer"
 """Has only the socket of the signer's process."""
+REVOKED_FILE: Final = "revoked"
+"""The revoked client certificates that the node knows (`net/revoked_file.py`)."""
 REFUSAL_FILE: Final = "refusal"
 """In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05

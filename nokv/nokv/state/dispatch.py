@@ -9,7 +9,16 @@ from nokv.errors import InvalidArgument
 from nokv.state import arguments
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
-from nokv.state.ops import backup, encryption, maintenance, prune, session, set_lock, tokens
+from nokv.state.ops import (
+    backup,
+    certificates,
+    encryption,
+    maintenance,
+    prune,
+    session,
+    set_lock,
+    tokens,
+)
 from nokv.state.ops.attributes import set_attr, set_quota
 from nokv.state.ops.contents import (
     clear_range,
@@ -28,6 +37,9 @@ from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, 
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.commands import (
     INTERNAL_OPS,
     Create,
@@ -69,6 +81,7 @@ SESSIONLESS: tuple[type, ...] = (
     Delegate,
     ContinueToken,
     SetKmsKey,
+    RevokeCertificate,
     SetStreaming,
     *INTERNAL_OPS,
 )
@@ -128,6 +141,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **merge.HANDLERS,
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
+    **certificates.HANDLERS,
     **token_uploads.HANDLERS,
     **scope.HANDLERS,
     **import_objects.HANDLERS,
@@ -161,6 +175,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **merge.CHECKS,
     **merge_steps.CHECKS,
     **tokens.CHECKS,
+    **certificates.CHECKS,
     **scope.CHECKS,
     **import_objects.CHECKS,
 }

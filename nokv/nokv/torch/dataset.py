@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import gc
-import hashlib
 import inspect
-import time
 import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
-from fnmatch import fnmatchcase
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from nokv.client.inner import AnyPath, Client, decode_name, leases, own_client, run_with
-from nokv.errors import InvalidArgument, NokvError, NotFound, SnapshotGone, Unavailable
+from nokv.client.inner import (
+    AnyPath,
+    Client,
+    DatasetFiles,
+    decode_name,
+    leases,
+    own_client,
+    run_with,
+)
+from nokv.errors import InvalidArgument, NotFound, SnapshotGone, Unavailable
 from nokv.torch.names import path_of
 from nokv.torch.ranks import is_distributed
-
-CHECK_S: Final = 60.0
-"""How often a process that reads samples looks at the snapshot's lease."""
 
 _made: Final = Counter[str]()
 """The datasets of this process by path. The nth one of each rank gets the same snapshot."""
@@ -72,11 +74,11 @@ class Dataset(torch.utils.data.Dataset):
         self.transform = transform
         self._pattern = pattern
         self._fs = fs or own_client()
-        self._prefix = self.path.rstrip("/") + "/"
-        self._checked_s = 0.0
+        self._files: DatasetFiles | None = None
         self._key = ""
         """Where the ranks have yet to agree on the snapshot, in the store of their group."""
-        self._paths: list[str] = []
+        self._paths: list[str] | None = None
+        """The list that the program has seen, and may have changed."""
         self._identity = ""
         """Identifies the directory after a rename, if the snapshot is its own."""
         self._facts: dict[str, object] = {}
@@ -98,6 +100,9 @@ class Dataset(torch.utils.data.Dataset):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Let the hooks find a copy too, such as that of a spawned rank."""
+        if "_files" not in state:  # 0.3.0 has pickled it
+            state |= {"_files": None, "_paths": state.pop("paths"), "_is_named": True}
+            state |= {"_identity": "", "_facts": {}, "_used": set()}
         self.__dict__.update(state)
         if not self._is_named:
             _unnamed[id(self)] = self
@@ -105,7 +110,10 @@ class Dataset(torch.utils.data.Dataset):
     @property
     def paths(self) -> list[str]:
         """The relative paths of the files."""
-        return self._use("paths")
+        files = self._use("paths")
+        if self._paths is None:
+            self._paths = files.names()
+        return self._paths
 
     @paths.setter
     def paths(self, paths: list[str]) -> None:
@@ -114,7 +122,7 @@ class Dataset(torch.utils.data.Dataset):
 
     def __bool__(self) -> bool:
         """Return False if the snapshot has no files."""
-        return bool(self._paths) or not self.snapshot
+        return not self.snapshot or bool(self._length())
 
     def __len__(self) -> int:
         """Return the number of files."""
@@ -123,8 +131,9 @@ class Dataset(torch.utils.data.Dataset):
             frame = frame.f_back
         if frame and frame.f_code.co_qualname in PROBES:
             self._agree()
-            return len(self._paths) if self.snapshot else 1
-        return len(self._use("length"))
+            return self._length() if self.snapshot else 1
+        self._use("length")
+        return self._length()
 
     def __getitem__(self, index: int) -> Any:  # noqa: ANN401 - the result of `transform`
         """Return one item."""
@@ -132,17 +141,18 @@ class Dataset(torch.utils.data.Dataset):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Return a batch of items. It reads their files in parallel."""
-        paths = self._use("contents")
-        self._keep()
-        names = [paths[index] for index in indices]
-        files = self._view.read_many([self._prefix + name for name in names])
-        samples = [Sample(name, data) for name, (_, data) in zip(names, files, strict=True)]
+        files, paths = self._use("contents"), self._paths
+        found = files.read(indices if paths is None else [paths[index] for index in indices])
+        self._warn(files)
+        samples = list(map(Sample._make, found))
         return samples if self.transform is None else list(map(self.transform, samples))
 
     def state_dict(self) -> dict[str, str]:
         """Return the name of the snapshot."""
         self._agree()
-        self._keep()
+        if self.snapshot:
+            (files := self._opened()).keep()
+            self._warn(files)
         return {"snapshot": self.snapshot}
 
     def load_state_dict(self, state: dict[str, str]) -> None:
@@ -154,13 +164,24 @@ class Dataset(torch.utils.data.Dataset):
         self._key = ""
         self._open(state["snapshot"])
 
-    def _use(self, fact: str) -> list[str]:
+    def _use(self, fact: str) -> DatasetFiles:
         self._agree()
         if not self.snapshot:
             hint = "correct the path, or load the checkpoint before you use the dataset"
             raise NotFound("{} no longer exists", self.path, hint=hint)
         self._used.add(fact)
-        return self._paths
+        return self._opened()
+
+    def _opened(self) -> DatasetFiles:
+        if self._files is None:
+            paths = self._paths
+            self._open(self.snapshot)
+            self._paths = paths
+        assert self._files is not None
+        return self._files
+
+    def _length(self) -> int:
+        return self._opened().facts.length if self._paths is None else len(self._paths)
 
     def _saved_in(self, records: Sequence[dict[str, str]]) -> list[str]:
         """Return the snapshots that were recorded for this path, or else for this directory."""
@@ -221,41 +242,30 @@ class Dataset(torch.utils.data.Dataset):
         self._open(name)
 
     def _open(self, snapshot: str, unchanged: Sequence[str] = ()) -> None:
-        if snapshot in {self.snapshot, ""}:
+        if not snapshot or (snapshot == self.snapshot and self._files):
             return
-        self._renew(snapshot)
-        view = self._fs.at(snapshot)
-        info = view.info()
+        info = run_with(
+            self._fs, lambda fs: leases.find_dataset(fs.core, fs.core.options, snapshot)
+        )
         top, identity = decode_name(info.path), "{}:{}".format(*info.identity)
         root = top if identity == self._identity else self.path  # its name in the snapshot
-        prefix = root.rstrip("/") + "/"
-        files = sorted(
-            (name, entry.attr and entry.attr.mtime_ns)
-            for _, _, entries in view.walk(root, onerror=_raise)
-            for entry in entries
-            if fnmatchcase(name := entry.path.removeprefix(prefix), self._pattern)
-            and (entry.is_file() or view.is_file(entry.path))
-        )
-        paths = [name for name, _ in files]
-        facts = {"length": len(paths), "paths": _digest(paths), "contents": _digest(files)}
+        files = DatasetFiles(self._fs, info, root, self._pattern)
+        facts = files.facts._asdict()
         if changed := [one for one in unchanged if facts[one] != self._facts[one]]:
             message = "{} has changed since the checkpoint, and the job has already used its new {}"
             hint = f"name the checkpoint's snapshot: Dataset({root!r}, {snapshot!r})"
             raise InvalidArgument(message, self.path, changed[0], hint=hint)
         if "paths" not in unchanged:  # otherwise the program may have filtered them
-            self._paths = paths
-        self.snapshot, self._view, self._prefix, self._facts = snapshot, view, prefix, facts
+            self._paths = None
+        self.snapshot, self._files, self._facts = snapshot, files, facts
         self._identity = identity if root == top else ""
+        self._warn(files)
 
-    def _keep(self) -> None:
-        if self.snapshot and abs(time.time() - self._checked_s) >= CHECK_S:
-            self._renew(self.snapshot)
-
-    def _renew(self, name: str) -> None:
-        if not run_with(self._fs, lambda fs: leases.keep_dataset(fs.core, fs.core.options, name)):
+    def _warn(self, files: DatasetFiles) -> None:
+        if not files.may_renew:
+            files.may_renew, name = True, self.snapshot  # until the next attempt
             text = f"snapshot {name} expires within a week, and this client may not renew it"
             warnings.warn(f"{text}; its owner can: nokv snapshot renew {name}", stacklevel=1)
-        self._checked_s = time.time()
 
 
 def record_datasets() -> list[dict[str, str]]:
@@ -289,11 +299,3 @@ def restore_datasets(records: Sequence[dict[str, str]]) -> None:
             seen[key := (one.path, one._pattern)] += 1  # noqa: SLF001
             one._restore(saved[-seen[key] :][0])  # noqa: SLF001
     _restored.extend(records)
-
-
-def _digest(items: Sequence[object]) -> bytes:
-    return hashlib.sha256(repr(items).encode()).digest()
-
-
-def _raise(error: NokvError) -> NoReturn:
-    raise error

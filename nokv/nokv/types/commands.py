@@ -9,6 +9,9 @@ from __future__ import annotations
 from enum import IntEnum, IntFlag
 from typing import Annotated, ClassVar
 
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
 from nokv.types.delegations import Delegate, EndRecalls
@@ -805,6 +808,7 @@ Op = (
     | MakeScope
     | CreateToken
     | RevokeToken
+    | RevokeCertificate
     | ExtendToken
     | ContinueToken
     | ForgetNamed
@@ -849,6 +853,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
 """Accepted only from the node itself and its worker."""
 
 OPERATOR_OPS: tuple[type[Strict], ...] = (
+    RevokeCertificate,
     CreateBackup,
     FinishBackup,
     EndBackup,
@@ -876,6 +881,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
 """Accepted only from clients that have the admin secret."""
 
 SHRINKING_OPS: tuple[type[Strict], ...] = (
+    RevokeCertificate,
     Unlink,
     Rmdir,
     Prune,

@@ -198,17 +198,35 @@ CHOWN_FORMAT: Final = 24
 LOGGED_TOKEN_FORMAT: Final = 24
 """From this format on, logs name the token that has made a clone."""
 
+NEWS_FORMAT: Final = 25
+"""From this format on, all nodes announce new members and formats to their clients."""
+
 HISTORY_FORMAT: Final = 25
 """From this format on, the collector retains what earlier moments of continuous backup need."""
 
 MOVE_INLINE_FORMAT: Final = 25
 """From this format on, the worker moves inline bytes above `inline_max` to the object store."""
 
+SIGN_READS_FORMAT: Final = 25
+"""From this format on, every node's signer answers `SignReads`."""
+
+MANIFEST_FORMAT: Final = 25
+"""From this format on, the worker removes the manifests of datasets whose snapshot is gone."""
+
 DAMAGE_FORMAT: Final = 25
 """From this format on, a shard lists its damaged objects, so that no writer reuses them."""
 
 FIND_IMPORTED_FORMAT: Final = 25
 """From this format on, a client can find the files whose `import --copy` it would undo."""
+
+TOKEN_LIMITS_FORMAT: Final = 25
+"""From this format on, a token can have its own limits."""
+
+SESSION_INDEX_FORMAT: Final = 25
+"""From this format on, read versions and leases have indexes, and tokens' sessions are counted."""
+
+REVOKED_FORMAT: Final = 25
+"""From this format on, client certificates can be revoked."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

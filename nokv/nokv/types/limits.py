@@ -217,10 +217,19 @@ FOREIGN_SEARCH_MAX = 65_536
 that have subdirectories, or inodes that changed since the snapshot."""
 
 SESSIONS_PER_TOKEN_MAX = 128
-"""Live sessions of one token in one shard, unless `auth.clients_max` is set."""
+"""Live sessions of one token in one shard, unless `--clients` or `auth.clients_max` is set."""
+
+REVOKED_MAX = 65_536
+"""Revocations of client certificates in a volume."""
+
+TOKEN_CLIENTS_MAX = 1_000_000
+"""The highest value of `nokv token create --clients`."""
 
 TOKEN_SESSION_TTL_NS_MAX = 60_000_000_000
 """The longest time to live of a token's session, so that its locks end soon after the token."""
+
+SIGNED_READS_MAX = 256
+"""Reads in one request to a signer."""
 
 TICKETS_MAX = 4096
 """Extents of one object that a token can read with one request."""

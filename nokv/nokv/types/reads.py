@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from nokv.types.certificates import (
+    ListRevoked,
+    RevokedReply,
+)
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
@@ -314,6 +318,7 @@ Read = (
     | FindMerge
     | GetTokens
     | ListTokens
+    | ListRevoked
     | ListNamed
     | ListEndedPins
     | FindScopes
@@ -327,7 +332,7 @@ Read = (
     | ListDamaged
 )
 
-OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline)
+OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline, ListRevoked)
 """Answered only for clients that have the admin secret."""
 
 
@@ -518,6 +523,8 @@ class SessionsReply(Lenient, frozen=True, tag=10):
     above: int = 0
     """If not 0, the last session has more published uploads beyond this one. Request them with its
     id and this number."""
+    owner_epoch: int = 0
+    """The upper half of the ids of new sessions. Any other session comes from a backup."""
 
 
 class DroppedObject(Lenient, frozen=True):
@@ -673,6 +680,7 @@ ReadValue = (
     | NodesReply
     | LogReply
     | TokensReply
+    | RevokedReply
     | NamedReply
     | EndedPinsReply
     | ScopesReply

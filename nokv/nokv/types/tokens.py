@@ -8,9 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
-from nokv.types.formats import NAMED_OBJECTS_FORMAT, RENEWAL_FORMAT, TOKEN_FORMAT
+from nokv.types.formats import (
+    NAMED_OBJECTS_FORMAT,
+    RENEWAL_FORMAT,
+    TOKEN_FORMAT,
+    TOKEN_LIMITS_FORMAT,
+    since,
+)
 from nokv.types.limits import RENEW_EXPIRED_NS, RENEW_REVOKED_NS
 from nokv.types.values import At, Caller, Grant, Lenient, Scope, Strict
 
@@ -81,6 +87,20 @@ class Token(Strict, frozen=True):
         return self.until_cluster_ns == NEVER or cluster_ns < self.until_cluster_ns + late_ns
 
 
+class TokenLimits(Strict, frozen=True):
+    """A token's own limits; 0 is the node's default. Key META (b"token-limits/", id).
+
+    They are not fields of `Token` or `Grant`, because released clients decode those strictly.
+    """
+
+    clients: int = 0
+    share_percent: int = 0
+    """Its part of a shard's time while other clients are active."""
+
+
+NO_LIMITS: Final = TokenLimits()
+
+
 class Ticket(Strict, frozen=True):
     """Lets one token read a range of one object (`nokv.objects.read_tickets`)."""
 
@@ -114,6 +134,7 @@ class CreateToken(Strict, frozen=True, tag=99):
     scopes: tuple[Scope, ...]
     ttl_ns: int
     """In cluster time, or NEVER."""
+    limits: Annotated[TokenLimits, since(TOKEN_LIMITS_FORMAT)] = NO_LIMITS
 
 
 class RevokeToken(Strict, frozen=True, tag=100):
@@ -196,6 +217,8 @@ class TokensReply(Lenient, frozen=True, tag=47):
     more: bool = False
     heirs: tuple[tuple[int, tuple[int, ...]], ...] = ()
     """The id of each of these tokens that has heirs (`ContinueToken`), with theirs."""
+    limits: tuple[tuple[int, TokenLimits], ...] = ()
+    """The id of each of these tokens that has its own limits, with those."""
 
 
 class FindScopes(Strict, frozen=True, tag=75):

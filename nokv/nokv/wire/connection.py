@@ -35,6 +35,7 @@ from nokv.wire.codec import decode_error
 from nokv.wire.framing import FrameParser, frame
 from nokv.wire.identity import identity_of
 from nokv.wire.rpc import (
+    RENEWAL_WAIT_S,
     CloseWatch,
     ErrorReply,
     GetStream,
@@ -42,6 +43,8 @@ from nokv.wire.rpc import (
     HelloReply,
     OpenBackup,
     OpenWatch,
+    Ping,
+    Propose,
     Query,
     Renew,
     Request,
@@ -51,17 +54,29 @@ from nokv.wire.rpc import (
     response_codec,
 )
 from nokv.wire.secret import is_scoped
-from nokv.wire.tls import CA_ENV, CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT, reason_of, server_name
+from nokv.wire.tls import (
+    CA_ENV,
+    CLIENT_HINT,
+    NO_TLS_HINT,
+    PLAIN_HINT,
+    STALLED_S,
+    reason_of,
+    server_name,
+)
 
 IN_FLIGHT_MAX: Final = 1024
-"""Maximum number of unanswered calls per connection. Must not exceed the server's limit."""
+"""Maximum number of unanswered calls per connection, which only pings and renewals exceed."""
 
 IN_FLIGHT_BYTES_MAX: Final = 32 * 1024 * 1024
 """Size limit for unanswered calls. One call may exceed it, so that the largest frame can be sent.
 """
 
 _SWEEP_S: Final = 0.02
-"""How often deadlines are checked, and so how late a call may expire."""
+"""The least time between two checks of the deadlines, and so how late a call may expire."""
+
+QUIET_MIN_S: Final = 0.3
+QUIET_MAX_S: Final = 3.0
+"""A node is suspect after so much silence. A slow one gets longer, since pings add to its load."""
 
 _WRITE_BUFFER_BYTES: Final = 1024 * 1024
 
@@ -78,6 +93,8 @@ class _Call(Struct, frozen=True):
     deadline: float
     """In the event loop's time."""
     size_bytes: int
+    kind: type
+    sent_s: float
 
 
 def error_of(reply: ErrorReply) -> NokvError:
@@ -116,6 +133,17 @@ class RpcConnection(asyncio.Protocol):
         """The node's answer to the hello."""
         self.format = 0
         """The newest state format that the node certainly supports."""
+        self.news: HelloReply | None = None
+        """The node's last announcement of other members, or of a new format."""
+        self.on_news: Callable[[], object] = lambda: None
+        self.on_silence: Callable[[], object] = lambda: None
+        """Called repeatedly while calls or streams wait, and the node is unusually quiet."""
+        self.heard_s = 0.0
+        """When the node last sent anything, in the event loop's time."""
+        self._awaited_s = self._asked_s = 0.0
+        """Since when any answer is expected, and that to the last call other than a ping."""
+        self._took_s = 0.0
+        """How long the last read or command took."""
         self._shard = shard
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
@@ -129,6 +157,7 @@ class RpcConnection(asyncio.Protocol):
         self._flush_due = False
         self._write_paused = False
         self._sweeper: asyncio.TimerHandle | None = None
+        self._sweep_s = math.inf
         self._next_id = 0
         self._error: NokvError | None = None
         self._lost: asyncio.Future[None] = self._loop.create_future()
@@ -140,6 +169,7 @@ class RpcConnection(asyncio.Protocol):
         hello: Hello,
         *,
         timeout_s: float = 5.0,
+        queue_s: float = 0.0,
         shard: int = 0,
         tls: ssl.SSLContext | None = None,
         on_close: Callable[[NokvError], object] | None = None,
@@ -147,7 +177,8 @@ class RpcConnection(asyncio.Protocol):
         """Connect to `address` and send `hello`.
 
         With `tls`, the node's certificate must be valid and match the node and cluster in its
-        answer. `on_close` is called once with the reason when the connection ends.
+        answer. `on_close` is called once with the reason when the connection ends. Once the node's
+        machine has accepted it, a TLS connection may wait `queue_s` longer for its handshake.
 
         Raises:
             Unavailable: the node does not answer in time, or TLS fails.
@@ -155,22 +186,17 @@ class RpcConnection(asyncio.Protocol):
             WrongCluster, Forbidden: the node refuses the hello, or does not match its certificate.
             InvalidArgument: the address is invalid.
         """
-        host, port = parse_address(address)
+        host, _ = parse_address(address)
         if tls is None and is_scoped(hello.token) and not is_loopback(host):
             message = f"a token needs TLS, because {address} is not a loopback address"
             raise Forbidden(message, hint=f"name the cluster's authority in {CA_ENV}")
         loop = asyncio.get_running_loop()
         connection = cls(address, shard, on_close)
+        begun_s = loop.time()
         try:
-            async with asyncio.timeout(timeout_s):
-                await loop.create_connection(
-                    lambda: connection,
-                    host,
-                    port,
-                    ssl=tls,
-                    server_hostname=None if tls is None else server_name(shard),
-                )
-                reply = await connection.call(hello, timeout_s=timeout_s)
+            async with asyncio.timeout(timeout_s) as limit:
+                await connection._open(tls, limit, queue_s)
+                reply = await connection.call(hello, timeout_s=timeout_s + queue_s)
             if not isinstance(reply, HelloReply):
                 message = f"{address} answered a hello with {type(reply).__name__}"
                 raise Unavailable(message)
@@ -180,10 +206,11 @@ class RpcConnection(asyncio.Protocol):
                 message = f"{address} is too old for tokens, and would not restrict this client"
                 raise Forbidden(message, hint="upgrade all nodes")
         except BaseException as error:
-            ended = connection.closed
+            # A node also ends a handshake that takes long, whatever the certificate.
+            ended = connection.closed and (tls is None or loop.time() < begun_s + STALLED_S)
             connection.abort()
             if isinstance(error, TimeoutError):
-                message = f"{address} did not answer within {timeout_s:g} s"
+                message = f"{address} did not answer within {loop.time() - begun_s:.1f} s"
                 raise Unavailable(message) from None
             if isinstance(error, ssl.SSLError):
                 message = f"no TLS with {address}: {reason_of(error)}"
@@ -205,7 +232,8 @@ class RpcConnection(asyncio.Protocol):
                 # asyncio's own text repeats the address. Errors of name resolution have negative
                 # numbers.
                 number = error.errno or 0
-                reason = os.strerror(number) if number > 0 else error.strerror or error
+                reason = os.strerror(number) if number > 0 else error.strerror or str(error)
+                reason = reason or "it ended the handshake, as it does if too many clients connect"
                 message = f"no connection to {address}: {reason}"
                 hint = Remedy.CLOSE_FILES if number == errno.EMFILE else ""
                 raise Unavailable(message, hint=hint) from None
@@ -213,6 +241,27 @@ class RpcConnection(asyncio.Protocol):
         connection.hello, connection.format = reply, reply.format
         connection.leader = reply.leader
         return connection
+
+    async def _open(
+        self, tls: ssl.SSLContext | None, limit: asyncio.Timeout, queue_s: float
+    ) -> None:
+        host, port = parse_address(self.address)
+        if tls is None:
+            await self._loop.create_connection(lambda: self, host, port)
+            return
+        plain, _ = await self._loop.create_connection(asyncio.Protocol, host, port)
+        limit.reschedule((limit.when() or 0.0) + queue_s)
+        name, secure = server_name(self._shard), None
+        try:
+            if not plain.is_closing():
+                secure = await self._loop.start_tls(plain, self, tls, server_hostname=name)
+        finally:
+            if secure is None:
+                plain.abort()
+        if secure is None:
+            raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+        if not self.closed:
+            self.connection_made(secure)
 
     def check_certificate(self, reply: HelloReply) -> None:
         """Raise WrongCluster unless the node's certificate matches its answer."""
@@ -254,7 +303,7 @@ class RpcConnection(asyncio.Protocol):
             message = f"timeout_s must be greater than 0 and finite, got {timeout_s}"
             raise InvalidArgument(message)
         deadline = self._loop.time() + timeout_s
-        if self.full:
+        if self.full and not (type(body) in (Ping, Renew) and len(self._calls) < 2 * IN_FLIGHT_MAX):
             await self._wait_for_room(deadline)
         answer = self._send(body, deadline)
         if self._waiting:
@@ -306,6 +355,12 @@ class RpcConnection(asyncio.Protocol):
         if self._transport is not None:
             await asyncio.shield(self._lost)
 
+    def give_up_reads(self) -> None:
+        """Let the open reads raise Unavailable, so that their callers ask another node."""
+        for call in self._calls.values():
+            if call.kind is Query and not call.answer.done():
+                call.answer.set_exception(Unavailable(f"{self.address} does not answer"))
+
     def abort(self) -> None:
         """Close the connection without waiting."""
         self._fail(Unavailable(f"the connection to {self.address} was dropped"))
@@ -350,7 +405,8 @@ class RpcConnection(asyncio.Protocol):
         if self._error is not None:
             raise Unavailable(self._error.message)
         self._next_id += 1
-        left_ms = max(1, int((deadline - self._loop.time()) * 1000))
+        now_s = self._loop.time()
+        left_ms = max(1, int((deadline - now_s) * 1000))
         request = Request(self._next_id, left_ms, self._shard, body)
         if self.format < STATE_FORMAT and isinstance(
             body, Query | OpenWatch | OpenBackup | Renew | GetStream
@@ -360,7 +416,12 @@ class RpcConnection(asyncio.Protocol):
         else:
             data = frame(request_codec.encode(request))
         answer: asyncio.Future[ResponseBody] = self._loop.create_future()
-        self._calls[self._next_id] = _Call(answer, deadline, len(data))
+        expected_s = now_s + (min(RENEWAL_WAIT_S, left_ms / 4000) if type(body) is Renew else 0.0)
+        if not self._calls or expected_s < self._awaited_s:
+            self._awaited_s = expected_s
+        if type(body) is not Ping:
+            self._asked_s = expected_s
+        self._calls[self._next_id] = _Call(answer, deadline, len(data), type(body), now_s)
         self._in_flight_bytes += len(data)
         if len(self._calls) == 1 and not self._outgoing and not self._write_paused:
             # Write at once, because no other request could share this write.
@@ -368,9 +429,17 @@ class RpcConnection(asyncio.Protocol):
             self._transport.write(data)
         else:
             self._write_later(data)
-        if self._sweeper is None:
-            self._sweeper = self._loop.call_later(_SWEEP_S, self._sweep)
+        if (due_s := min(deadline, expected_s + self._patience_s(0.0))) < self._sweep_s - _SWEEP_S:
+            self._sweep_at(due_s)
         return answer
+
+    def _patience_s(self, waited_s: float) -> float:
+        return min(QUIET_MAX_S, max(QUIET_MIN_S, 2 * self._took_s, waited_s))
+
+    def _sweep_at(self, due_s: float) -> None:
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        self._sweep_s, self._sweeper = due_s, self._loop.call_at(due_s, self._sweep)
 
     def _write_later(self, data: bytes) -> None:
         self._outgoing.append(data)
@@ -385,21 +454,29 @@ class RpcConnection(asyncio.Protocol):
             self._transport.write(data[0] if len(data) == 1 else b"".join(data))
 
     def _sweep(self) -> None:
-        """Fail the calls whose deadline has passed.
+        """Fail the calls whose deadline has passed, and report a silent node.
 
         Their answers are ignored if they still arrive.
         """
-        self._sweeper = None
+        self._sweeper, self._sweep_s = None, math.inf
         now = self._loop.time()
-        late = [number for number, call in self._calls.items() if call.deadline <= now]
+        late = {number: call.sent_s for number, call in self._calls.items() if call.deadline <= now}
         for number in late:
             call = self._settle(number)
             assert call is not None, "a call disappeared during the check"
             if not call.answer.done():
                 message = f"{self.address} did not answer in time"
                 call.answer.set_exception(DeadlineExceeded(message))
-        if self._calls and self._error is None:
-            self._sweeper = self._loop.call_later(_SWEEP_S, self._sweep)
+        if self._calls or self._streams or late:
+            since_s = max(self.heard_s, self._awaited_s)
+            suspect_s = since_s + self._patience_s(2 * (since_s - self._asked_s))
+            if suspect_s <= now + _SWEEP_S or any(
+                sent_s > self.heard_s for sent_s in late.values()
+            ):
+                self.on_silence()
+                suspect_s = now + QUIET_MIN_S
+            due_s = min([suspect_s, *(call.deadline for call in self._calls.values())])
+            self._sweep_at(max(due_s, now + _SWEEP_S))
 
     def _settle(self, number: int) -> _Call | None:
         call = self._calls.pop(number, None)
@@ -419,6 +496,7 @@ class RpcConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass each answer to its call. Malformed data closes the connection."""
+        self.heard_s = self._loop.time()
         try:
             for payload in self._parser.feed(data):
                 self._answer(payload)
@@ -435,7 +513,7 @@ class RpcConnection(asyncio.Protocol):
             self._stream(response.id, body, len(payload))
             return
         if isinstance(body, ErrorReply):
-            if not response.id and body.code == TokenRefused.code:
+            if not response.id and body.code in (TokenRefused.code, Overloaded.code):
                 self._fail(error_of(body))
             if body.leader:
                 self.leader = body.leader
@@ -443,6 +521,11 @@ class RpcConnection(asyncio.Protocol):
                 call.answer.set_exception(error_of(body))
         elif call is not None and not call.answer.done():
             call.answer.set_result(body)
+            if call.kind in (Query, Propose):
+                self._took_s = self.heard_s - call.sent_s
+        elif not response.id and isinstance(body, HelloReply):
+            self.news = body
+            self.on_news()
 
     def _stream(self, number: int, body: ResponseBody, size_bytes: int) -> None:
         if isinstance(body, ErrorReply):

@@ -19,12 +19,16 @@ from nokv.types.streams import LogEntry, Retention, Switch
 from nokv.types.tokens import Ticket
 from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
+from nokv.wire.clients import ClientsReply, ListClients
 from nokv.wire.codec import Codec
 
 PROTOCOL = 1
 
 SIGNER = 999
 """In the place of a shard's number: the connection is to the node's signer."""
+
+RENEWAL_WAIT_S = 1.0
+"""A leader with many sessions may keep a renewal so long, to answer it together with others."""
 
 
 class Role(IntEnum):
@@ -59,7 +63,7 @@ class Hello(Strict, frozen=True, tag=1):
     token: bytes = b""
     """The admin secret; or with Role.CLIENT, the secret of a token (`nokv.types.tokens`)."""
     agent: str = ""
-    """The client's description of itself for the server's log; at most 255 characters."""
+    """The client's description of itself and its version; at most 255 characters."""
 
     def __repr__(self) -> str:
         """Leave the token out."""
@@ -289,6 +293,13 @@ class GetForeign(Strict, frozen=True, tag=25):
     is_proxied: bool = False
 
 
+class SignReads(Strict, frozen=True, tag=180):
+    """Ask a signer for several presigned URLs, from SIGN_READS_FORMAT on. Reply: SignedReads."""
+
+    reads: tuple[GetObject | GetForeign, ...]
+    """At most SIGNED_READS_MAX, with TICKETS_MAX tickets together."""
+
+
 class GetStream(Strict, frozen=True, tag=26):
     """Return the progress of continuous backup, from state format 21 on. Reply: StreamStatus."""
 
@@ -363,10 +374,12 @@ RequestBody = (
     | GetObject
     | PutObject
     | GetForeign
+    | SignReads
     | GetStream
     | ReportStream
     | ReadLog
     | OpenImage
+    | ListClients
 )
 
 
@@ -658,6 +671,13 @@ class ObjectReply(Lenient, frozen=True, tag=23):
     """If there are such: the node has verified the others, and these are the sums of `data`."""
 
 
+class SignedReads(Lenient, frozen=True, tag=180):
+    """A presigned URL for each read."""
+
+    addresses: tuple[ObjectReply | None, ...]
+    """None: send this read by itself, to get its bytes or its error."""
+
+
 class StoreReply(Lenient, frozen=True, tag=22):
     """How a client with a token reaches the store."""
 
@@ -739,9 +759,11 @@ ResponseBody = (
     | RecallsReply
     | StoreReply
     | ObjectReply
+    | SignedReads
     | StreamStatus
     | LogPage
     | ImageOpened
+    | ClientsReply
     | ErrorReply
 )
 

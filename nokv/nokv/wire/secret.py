@@ -12,6 +12,7 @@ from typing import Final
 
 from nokv.errors import ConfigError
 from nokv.types.tokens import SECRET_PREFIX
+from nokv.wire.clients import VERSION, VERSION_MARK
 from nokv.wire.rpc import PROTOCOL, Hello, Role
 
 TOKEN_ENV: Final = "NOKV_TOKEN"  # noqa: S105 - the name of a variable
@@ -61,7 +62,8 @@ def is_scoped(secret: bytes) -> bool:
 def hello_with(secret: bytes, cluster: str, agent: str) -> Hello:
     """Return the hello of a client with an access token, with the admin secret, or with neither."""
     role = Role.ADMIN if secret and not is_scoped(secret) else Role.CLIENT
-    return Hello(PROTOCOL, cluster, role=role, token=secret, agent=agent[:255])
+    agent = f"{agent[:220]}{VERSION_MARK}{VERSION}"
+    return Hello(PROTOCOL, cluster, role=role, token=secret, agent=agent)
 
 
 def find_token() -> str | TokenFile:

@@ -32,6 +32,9 @@ PLAIN_HINT: Final = (
     f" (nokv certs client), or with a token {CA_ENV} alone; else look at that node's log"
 )
 
+STALLED_S: Final = 2.0
+"""A node may end a handshake that has lasted so long, if others wait for its place."""
+
 EXPIRY_WARN_S: Final = 30 * 86_400
 """How long before a certificate expires the warnings begin."""
 

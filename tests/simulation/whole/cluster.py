@@ -130,12 +130,15 @@ def _configure(path: Path, node: int, settings: dict[str, str]) -> NodeConfig:
 class Cluster:
     """Three nodes. A node has a process for each shard, with the worker for it."""
 
-    def __init__(self, path: Path, loop: Loop, rng: random.Random) -> None:
+    def __init__(
+        self, path: Path, loop: Loop, rng: random.Random, settings: dict[str, str] | None = None
+    ) -> None:
         install(loop)
         self.nodes = [1, 2, 3]
         """The members. An operator can replace them."""
         self._path = path
-        self._settings = SETTINGS | {"worker.grace_ms": str(rng.choice([500, 500, 2_000]))}
+        hurried = SETTINGS | {"worker.grace_ms": str(rng.choice([500, 500, 2_000]))}
+        self._settings = hurried if settings is None else settings
         self._configs = {node: _configure(path, node, self._settings) for node in self.nodes}
         members = tuple(
             MemberAddress(node, config.peer.listen, config.rpc.listen)

@@ -52,13 +52,15 @@ class HandoffReceiver:
 def install(loop: Loop) -> None:
     """Let the nodes in this process use these receivers."""
 
-    def pass_on(folder: Path, port: Port, fd: int, first: bytes) -> bool:
+    def pass_on(
+        _outbox: object, folder: Path, port: Port, fd: int, first: bytes, *_: object
+    ) -> bool:
         return folder in RECEIVERS and RECEIVERS[folder].take(loop, port, fd, first)
 
     def report(folder: Path, shard: int, reason: str, metrics: bytes = b"") -> None:
         if folder in RECEIVERS:
             RECEIVERS[folder].on_report(loop, shard, reason, metrics.decode())
 
-    nokv.server.net.handoff.pass_on = pass_on
+    nokv.server.net.handoff.Outbox.pass_on = pass_on
     nokv.server.shard.shard.report = report
     nokv.server.shard.shard.HandoffReceiver = HandoffReceiver  # type: ignore[misc, assignment]

@@ -242,8 +242,9 @@ class Loop(asyncio.BaseEventLoop):
         self.set_task_factory(self._make_task)
 
     def _make_task(self, _: object, work: Coroutine[Any, Any, Any], **how: Any) -> Task:
-        task = Task(work, loop=self, **how)
-        task.number = next(self._numbers)
+        task = Task.__new__(Task)
+        task.number = next(self._numbers)  # `__init__` already puts it into a set
+        task.__init__(work, loop=self, **how)
         return task
 
     def create_future(self) -> Future:

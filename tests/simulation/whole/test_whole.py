@@ -67,3 +67,10 @@ def test_a_planted_bug_is_found(bug: str) -> None:
             break
     assert run.returncode == 1, run.stdout + run.stderr
     assert f"--start {seed} --workload {HUNT[bug]} --bug '{bug}'" in run.stdout
+
+
+@pytest.mark.long
+def test_a_small_fleet_keeps_its_sessions() -> None:
+    command = [sys.executable, "-m", "tests.simulation.whole.fleet", "--machines", "20"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

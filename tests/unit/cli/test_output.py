@@ -19,10 +19,10 @@ from nokv.agent.index.folder import folder as indexes
 from nokv.agent.mcp.keys import keys_path
 from nokv.cli import output
 from nokv.cli.admin.debug import decode, plain, unfolded
-from nokv.cli.admin.status import table
 from nokv.cli.admin.up_down import _stopped, default_folder, parse_store
 from nokv.cli.error_output import complain
 from nokv.cli.namespace.chmod_chown import new_mode
+from nokv.cli.output import table
 from nokv.client.paths import basename, child
 from nokv.errors import ConfigError, NokvError, NotFound, ResultTooLarge, UsageError
 from nokv.local.folder import Store

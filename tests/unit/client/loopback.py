@@ -126,7 +126,7 @@ class Node:
         self.reads: list[Query] = []
         self.tokens = Tokens(cluster.read_tokens, time.monotonic)
         self.server = RpcServer(RpcConfig(listen="127.0.0.1:0"), self, tokens=self.tokens)
-        self.watches = Watches(cluster.machine, lambda: True)
+        self.watches = Watches(cluster.machine, lambda: True, limits_of=self.tokens.limits_of)
 
     async def start(self) -> None:
         host, port = await self.server.start("127.0.0.1", 0)

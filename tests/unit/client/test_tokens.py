@@ -207,6 +207,7 @@ async def test_a_watch_follows_its_scope_and_shows_nothing_outside(how: str) -> 
 async def test_a_watch_needs_a_scope_and_ends_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "WATCHES_PER_TOKEN_MAX", 1)
     async with with_token() as (running, operator, secret), running.connect(token=secret) as fs:
+        running.nodes[0].tokens.clients_max = 2
         connection = await fs.core.router.find_leader(20)
 
         async def error_at(at: At) -> NokvError:

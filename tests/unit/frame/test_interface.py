@@ -40,6 +40,11 @@ DOORS = ("nokv.agent:Verbs", "nokv.fsspec:NokvFileSystem", "nokv.torch.lightning
 DOORS += ("nokv.torch:Checkpoints", "nokv.torch:Dataset", "nokv.torch:Sample")
 DOORS += ("nokv.torch:StorageReader", "nokv.torch:StorageWriter")
 """Public classes outside the SDK."""
+RAISED = {
+    "rpc.connections_max=1024": "rpc.connections_max=0",
+    "rpc.hello_ms=5000": "rpc.hello_ms=15000",
+}
+"""Released defaults of limits, and today's, which allow at least as much."""
 
 
 @pytest.mark.parametrize("state_format", RELEASED_FORMATS)
@@ -54,7 +59,7 @@ def changes_since(state_format: int, *, of_torch: bool) -> list[str]:
         names, _, words = line.partition(": ")
         if names.startswith("/"):
             continue  # pages of a node: see tests/cluster/test_docs.py
-        released = set(words.split(" "))
+        released = {RAISED.get(word, word) for word in words.split(" ")}
         for name in names.split(","):
             if name.startswith("nokv.torch") != of_torch:
                 continue

@@ -27,6 +27,7 @@ from nokv.errors import ConfigError, Forbidden, NotReady, Unavailable, WrongClus
 from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
 from nokv.server.net import tls_acceptor
+from nokv.server.net.descriptors import Limits
 from nokv.server.net.rpc import STRANGER_BYTES_MAX, Call, RpcServer
 from nokv.server.tls import CurrentTls, NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
@@ -353,7 +354,7 @@ def test_only_the_peer_port_demands_a_certificate(folder: Path) -> None:
 def test_clients_without_certificate_and_hello_are_bounded(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.server.net.rpc.STRANGERS_MAX", 1)
+    monkeypatch.setattr("nokv.server.net.rpc.limits", lambda: Limits(1, 8, 8, 8))
     bare = client_context(files(folder, "client-somebody")._replace(cert="", key=""))
 
     async def test(server: RpcServer, address: str) -> None:
@@ -391,7 +392,6 @@ def test_strangers_are_not_served(folder: Path, uv: bool) -> None:
         for data in (b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\x16\x03\x01\x02\x00" + bytes(512)):
             reader, writer = await asyncio.open_connection(host, int(port))
             writer.write(data)
-            writer.write_eof()
             with contextlib.suppress(ConnectionError):
                 await reader.read()
             writer.close()
@@ -470,7 +470,7 @@ def test_why_a_handshake_failed_is_never_empty() -> None:
 
 @pytest.mark.allow_logs("a TLS handshake failed")
 def test_handshakes_are_bounded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls_acceptor, "HANDSHAKES_MAX", 8)
+    monkeypatch.setattr("nokv.server.net.rpc.limits", lambda: Limits(8, 8, 8, 8))
 
     async def test(server: RpcServer, address: str) -> None:
         host, _, port = address.rpartition(":")

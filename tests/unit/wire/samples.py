@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from nokv.types import (
+    certificates,
     commands,
     copies,
     damage,
@@ -42,7 +43,7 @@ from nokv.types import (
     watch,
     write_back,
 )
-from nokv.wire import rpc
+from nokv.wire import clients, rpc
 
 MODULES = (
     *(
@@ -61,7 +62,7 @@ MODULES = (
         delegations,
         write_back,
     ),
-    *(damage, inline),
+    *(damage, inline, certificates, clients),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
@@ -100,6 +101,8 @@ def sample(kind: Any, numbers: Iterator[int] | None = None) -> Any:
         return b"b%d" % next(numbers)
     if kind is str:
         return f"s{next(numbers)}"
+    if kind is float:
+        return next(numbers) + 0.5
     assert issubclass(kind, msgspec.Struct), kind
     hints = typing.get_type_hints(kind)
     return kind(*(sample(hints[name], numbers) for name in kind.__struct_fields__))

@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from nokv.cli.admin import certs_revoke
 from nokv.cli.arguments import add_action
 from nokv.errors import UsageError, quoted
 
@@ -42,6 +43,7 @@ def add_certs(parser: argparse.ArgumentParser) -> None:
     client = add_action(actions, "client", "create the certificate of a client")
     client.add_argument("name", metavar="NAME", help="the name of the person or program")
     client.set_defaults(run=_client)
+    certs_revoke.add_actions(actions)
     for action in (init, node, client):
         action.add_argument(
             "--dir",

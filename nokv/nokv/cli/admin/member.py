@@ -168,7 +168,7 @@ async def _list(admin: Admin, options: argparse.Namespace) -> int:
         for row in rows:
             output.line(row)
         return 0
-    from nokv.cli.admin.status import table
+    from nokv.cli.output import table
 
     head = ("node", "role", "votes", "connected", "lag", "formats", "peer", "rpc", "incarnation")
     text: list[tuple[str, ...]] = [

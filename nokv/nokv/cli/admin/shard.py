@@ -56,7 +56,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 def _print_table(found: tuple[ShardInfo, ...]) -> None:
-    from nokv.cli.admin.status import table
+    from nokv.cli.output import table
 
     rows: list[tuple[str, ...]] = [
         (

@@ -26,7 +26,10 @@ def add_status(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_cluster(parser)
     add_node(parser)
-    add_flag(parser, "--json", "print one JSON object per node")
+    add_flag(
+        parser, "--clients", "show the connected clients, busiest first; needs the admin secret"
+    )
+    add_flag(parser, "--json", "print one JSON object per node, or per client")
     parser.set_defaults(run=_status)
 
 
@@ -45,10 +48,14 @@ def lacks_space(one: NodeStatus) -> str:
 
 
 def _status(options: argparse.Namespace) -> int:
+    if options.dir is not None and options.cluster:
+        raise UsageError("give --cluster or --dir, not both")
+    if options.clients:
+        from nokv.cli.admin.status_clients import show_clients
+
+        return show_clients(options)
     if options.dir is None:
         cluster, cluster_id = find_cluster(options)
-    elif options.cluster:
-        raise UsageError("give --cluster or --dir, not both")
     else:
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)
     ok = asyncio.run(
@@ -78,7 +85,7 @@ def _print(seen: list[NodeStatus], shard: int, *, as_json: bool) -> None:
     else:
         rows = [_row(one) for one in seen]
         head = ("node", "address", "role", "term", "version", "lag", "log", "free", "state")
-        print(table(head, rows))
+        print(output.table(head, rows))
 
 
 def _fields(one: NodeStatus) -> dict[str, Any]:
@@ -137,14 +144,3 @@ def _row(one: NodeStatus) -> tuple[str, ...]:
     sizes = (output.size(status.log_bytes), free, state)
     who = (str(status.node), one.address, status.role, str(status.term), str(status.version))
     return (*who, lag, *sizes)
-
-
-def table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
-    """Return a table as text, with aligned columns."""
-    full = [r for r in rows if any(r[3:])]
-    widths = [max(len(row[i]) for row in [head, *full]) for i in range(len(head))]
-    lines = [
-        "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))
-        for row in [head, *rows]
-    ]
-    return "\n".join(line.rstrip() for line in lines)

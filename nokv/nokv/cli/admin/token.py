@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
+from nokv.cli.arguments import add_action, add_flag, count, duration_ns, set_command
 from nokv.cli.connection import add_config, admin_secret, set_for_operators, with_client
 from nokv.cli.paths import READ
 from nokv.errors import NotFound, UsageError, quoted
@@ -51,6 +51,16 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     create.add_argument(
         "--expires", type=_expires_s, default="24h", metavar="DURATION",
         help="how long it lasts, such as 8h or 30d, or never (default: 24h)",
+    )  # fmt: skip
+    create.add_argument(
+        "--clients", type=count, metavar="N",
+        help="how many clients may use it at once; each rank and each loader is one (default: 128,"
+        " or auth.clients_max)",
+    )  # fmt: skip
+    create.add_argument(
+        "--time-share", type=count, metavar="PERCENT",
+        help="its part of a busy shard's time; with more, others may keep less than half"
+        " (default: 25)",
     )  # fmt: skip
     add_flag(create, "--json", "print one JSON object, with the secret")
     set_for_operators(create, _create)
@@ -101,6 +111,8 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         user=options.user,
         groups=options.group,
         expires_s=options.expires,
+        clients=options.clients,
+        share_percent=options.time_share,
     )
     if options.json:
         output.line(_fields(made.info) | {"secret": made.secret})
@@ -130,18 +142,15 @@ async def _warn_if_closed(fs: AsyncClient, path: str, info: TokenInfo) -> None:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.cli.admin.status import table
-
     found = await fs.tokens.list(ended=options.all)
     if options.json:
         for one in found:
             output.line(_fields(one))
     elif found:
         rows: list[tuple[str, ...]] = [
-            (one.name, _user(one), _end(one) + _heirs(one), ", ".join(map(_scope, _given(one))))
-            for one in found
+            (one.name, _user(one), _end(one) + _heirs(one), _rights(one)) for one in found
         ]
-        print(table(("name", "user", "ends", "scopes"), rows))
+        print(output.table(("name", "user", "ends", "scopes"), rows))
     else:
         output.note("there are no tokens", "create one: nokv token create")
     return 0
@@ -181,8 +190,10 @@ def _print_clusters(options: argparse.Namespace) -> int:
     return 0
 
 
-def _given(info: TokenInfo) -> list[ScopeInfo]:
-    return [scope for scope in info.scopes if scope.kind != "private"]
+def _rights(info: TokenInfo) -> str:
+    text = ", ".join(_scope(scope) for scope in info.scopes if scope.kind != "private")
+    text += f"; {info.clients} clients" if info.clients else ""
+    return text + (f"; {info.share_percent}% of the time" if info.share_percent else "")
 
 
 def _scope(scope: ScopeInfo) -> str:

@@ -168,8 +168,8 @@ def _write_back_text(journal: WriteBackStats | None) -> str:
 
 
 def _report(before: Stats, now: Stats, passed_s: float) -> None:
-    from nokv.cli.admin.status import table
     from nokv.cli.cache import hits_text
+    from nokv.cli.output import table
 
     connected = sum(now.nodes.values())
     cluster = f"{connected} of {output.plural(len(now.nodes), 'node')} connected"

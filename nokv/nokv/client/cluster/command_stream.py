@@ -17,6 +17,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from nokv.client.cluster.confine import confine
@@ -261,18 +262,19 @@ class CommandStream:
 
     # ------------------------------------------------------------ sending
 
-    def _flush(self) -> None:
+    def _flush(self, *, has_waited: bool = False) -> None:
         self._flush_due = False
         if self._closed or not self._outbox:
             return
         connection = self._router.leader
-        if connection is None:
+        if connection is None or (self._router.throttle.gap_s and not has_waited):
             self._start_pump()
             return
-        while self._outbox:
+        room = self._router.throttle.batch_max
+        while self._outbox and room > 0:
             batch: list[Call] = []
             n_bytes = 0
-            while self._outbox and len(batch) < BATCH_MAX:
+            while self._outbox and len(batch) < BATCH_MAX and room > 0:
                 call = self._outbox[0]
                 if batch and n_bytes + len(call.data) > BATCH_BYTES:
                     break
@@ -285,6 +287,7 @@ class CommandStream:
                 call.unresolved += 1
                 call.queued = False
                 n_bytes += len(call.data)
+                room -= 1
                 batch.append(call)
             if batch:
                 self._deliver(connection, batch)
@@ -298,18 +301,21 @@ class CommandStream:
         else:
             answer = connection.send(body, timeout_s=ATTEMPT_S)
         self._batches.add(answer)
-        answer.add_done_callback(lambda done: self._delivered(connection, batch, done))
+        answer.add_done_callback(partial(self._delivered, connection, batch, self._loop.time()))
 
     def _delivered(
         self,
         connection: RpcConnection,
         batch: list[Call],
+        sent_s: float,
         answer: asyncio.Future[ResponseBody],
     ) -> None:
         self._batches.discard(answer)
         if answer.cancelled():
             return
         error = answer.exception()
+        if isinstance(error, Overloaded):
+            self._router.throttle.refused(sent_s)
         if isinstance(error, NokvError):
             self._router.doubt(connection, error)
             for call in batch:
@@ -321,6 +327,8 @@ class CommandStream:
             for call in batch:
                 self._failed(call, lost)
             return
+        if reply.outcomes[-1].error is None:
+            self._router.throttle.answered(sent_s)
         for call, outcome in zip(batch, reply.outcomes, strict=True):
             if outcome.error is None:
                 self._result(call, outcome)
@@ -328,6 +336,8 @@ class CommandStream:
             refusal = error_of(outcome.error)
             if isinstance(refusal, NotLeader):
                 self._router.doubt(connection, refusal)
+            elif isinstance(refusal, Overloaded):
+                self._router.throttle.refused(sent_s)
             self._failed(call, refusal)
 
     def _result(self, call: Call, outcome: Outcome) -> None:
@@ -378,6 +388,7 @@ class CommandStream:
             while self._again or self._outbox:
                 failures = min((call.failures for call in self._again), default=1)
                 await asyncio.sleep(backoff_s(failures - 1, self._rng))
+                await self._router.throttle.wait()
                 try:
                     await self._router.find_leader(ATTEMPT_S)
                 except TokenRefused as error:
@@ -388,7 +399,7 @@ class CommandStream:
                 again, self._again = self._again, []
                 again.sort(key=lambda call: call.seq)
                 self._outbox.extendleft(reversed(again))
-                self._flush()
+                self._flush(has_waited=True)
         finally:
             self._pump = None
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from nokv.errors import NokvError, NotReady, TokenRefused
+from nokv.errors import NokvError, NotReady, Remedy, TokenRefused
 from nokv.wire.connection import RpcConnection
 from nokv.wire.secret import TokenFile, is_scoped
 
@@ -45,6 +45,12 @@ class Credential:
         """Record why a connection with this secret has ended. Return the error for its caller."""
         if not (isinstance(error, TokenRefused) and is_scoped(secret)):
             return error
+        if error.remedy is Remedy.NEW_CERTIFICATE:  # its files may hold another one
+            return error
+        return self.refuse(secret, error)
+
+    def refuse(self, secret: bytes, error: TokenRefused) -> NokvError:
+        """Record that the token or certificate has ended. Return the error for the caller."""
         if secret == self.secret and self._error is None:
             self._error, self._refused_s = error, time.monotonic()
             self._disconnect()

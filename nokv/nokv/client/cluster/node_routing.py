@@ -1,8 +1,8 @@
 """Connections to the nodes, the search for the leader, and the choice of a node for each read.
 
-The router has at most one connection to each node. It learns further nodes from answers and asks
-all of them who leads. Pings detect nodes that hang, so that a read loses at most PING_INTERVAL_S +
-PING_TIMEOUT_S to such a node instead of its whole deadline.
+The router begins with a connection to one random node, and opens others when it needs them. It
+learns further nodes from answers. Pings detect nodes that hang, so that a read loses little more
+than PING_TIMEOUT_S to such a node instead of its whole deadline.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ import math
 import random
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final
 
-from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.confine import confine
 from nokv.client.cluster.credential import Credential
 from nokv.client.cluster.nodes import NODES_MAX, Node, Nodes
+from nokv.client.cluster.throttle import Throttle
 from nokv.errors import (
     BadRequest,
     ConfigError,
@@ -37,6 +38,7 @@ from nokv.errors import (
     Unavailable,
     WrongCluster,
 )
+from nokv.types.formats import NEWS_FORMAT
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.address import parse_address
@@ -45,7 +47,9 @@ from nokv.wire.connection import RpcConnection, speaks_tls
 from nokv.wire.rpc import (
     SIGNER,
     Consistency,
+    HelloReply,
     Ping,
+    Propose,
     Query,
     QueryReply,
     RequestBody,
@@ -61,6 +65,16 @@ waiting_log = logging.getLogger("nokv.client.waiting")
 """Logs what a client waits for. The command line shows it at a terminal."""
 
 CONNECT_TIMEOUT_S: Final = 2.0
+QUEUE_S: Final = 15.0
+"""A connection waits up to so much longer for its handshake. Calls try other nodes meanwhile."""
+HEAD_START_S: Final = 0.5
+"""How long a new client waits for one node before it also tries the next."""
+HEAD_START_STEPS: Final = 10
+"""It waits in steps, so that time in which its own process stands still hardly counts."""
+FOLLOWER_READS: Final = 32
+"""After so many reads of the present, a client connects to the leader, which answers sooner."""
+SPREAD_CALLS: Final = 16
+"""With so many open calls at a node, a client connects to the others."""
 PROBE_TIMEOUT_S: Final = 1.0
 """Timeout for asking one node who leads."""
 CLAIM_WAIT_S: Final = 0.05
@@ -69,10 +83,17 @@ READ_ATTEMPT_S: Final = 5.0
 """Timeout of a read at one node, before another node is asked."""
 VOLUME_STALE_MS: Final = 3_600_000
 """An hour is fine because the volume record never changes."""
-MEMBERS_INTERVAL_S: Final = 5.0
-"""Interval of requests for the list of members. A lost connection causes one at once."""
-PING_INTERVAL_S: Final = 0.3
+MEMBERS_INTERVAL_S: Final = 300.0
+"""Longest interval of requests for the list of members. Nodes announce its changes."""
+OLD_MEMBERS_INTERVAL_S: Final = 5.0
+"""The same before NEWS_FORMAT, when they may not."""
+RECONNECT_S: Final = 0.3
+"""Least pause before an idle client opens a connection again."""
+SPARE_S: Final = 4.0
+"""The longest such pause while it has another connection."""
 PING_TIMEOUT_S: Final = 1.0
+PINGS_MAX: Final = 3
+"""After so many pings without any answer, a connection is closed even if the node may be slow."""
 PATIENCE_S: Final = 2.0
 """After this time without an answer, the client logs what it waits for."""
 TLS_PATIENCE_S: Final = 0.5
@@ -81,6 +102,8 @@ STATUS_PAUSE_S: Final = 0.1
 """Pause before the leader is searched again, because the last one has stepped down."""
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 1.0
+OVERLOAD_ATTEMPTS: Final = 4
+"""The pause after a refusal for load is that after so many further attempts."""
 
 PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 """Errors of a read that may succeed at another node or a little later."""
@@ -167,6 +190,8 @@ class Router:
         """With a token, once a node has answered: its user and grant."""
         self.token_end_ns = 0
         """The cluster time at which that token expires, or 0."""
+        self.is_lazy = False
+        """Whether `KnownCluster` has replaced the first hello. Only a request then connects."""
         self.credential = Credential(token)
         self._agent = agent
         self.tls, self._renew_tls = tls, renew_tls
@@ -174,6 +199,13 @@ class Router:
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
         self._leader: Node | None = None
+        self._home: Node | None = None
+        """The random node for reads of snapshots. After a failed read: the one that answered."""
+        self._follower_reads = 0
+        self.throttle: Final = Throttle(self._rng)
+        self._wants_all = self._has_lost_member = False
+        self._changed = asyncio.Event()
+        """Wakes the task that keeps the client connected."""
         self._finding: asyncio.Task[None] | None = None
         self._watch: asyncio.Task[None] | None = None
         self._reported = False
@@ -196,13 +228,14 @@ class Router:
         """Connect to a node that knows its volume.
 
         Raises:
-            Overloaded: all nodes that answered have reached their limit of connections.
+            Overloaded: all nodes that answered remained at their limit of connections.
             Unavailable: no node answered in time. The message contains the reason for each node.
             WrongCluster: a node belongs to another cluster.
             Forbidden: the cluster has another token.
         """
         loop = self._loop = asyncio.get_running_loop()
-        self._watch = loop.create_task(self._ping_forever(), name="nokv-router-watch")
+        if self.is_lazy:
+            return
         began = loop.time()
         end = began + timeout_s
         attempt, tls_failed_s = 0, math.inf
@@ -211,25 +244,29 @@ class Router:
         while True:
             # The last round may be too short for an answer: keep each node's last reason.
             left_s = max(0.05, end - loop.time())
-            errors |= await self._connect_all(min(CONNECT_TIMEOUT_S, left_s))
+            errors |= await self._connect_one(left_s)
             if self.volume is None:
                 for error in map(errors.get, given):
                     if isinstance(error, WrongCluster | BadRequest | Forbidden):
                         raise error
                 await self._ask_for_volume()
             if self.volume is not None:
+                self._watch = loop.create_task(self._stay_connected(), name="nokv-router-watch")
                 return
-            full = [error for error in errors.values() if isinstance(error, Overloaded)]
-            if full and len(errors) == len(self.nodes):
-                raise in_shard(self.shard, full[0])
             attempt += 1
-            pause = backoff_s(attempt, self._rng)
+            full = [error for error in errors.values() if isinstance(error, Overloaded)]
+            pause = backoff_s(attempt + OVERLOAD_ATTEMPTS * bool(full), self._rng)
+            if full and loop.time() + pause >= end:
+                raise in_shard(self.shard, full[0])
             tls_failed_s = (
                 min(tls_failed_s, loop.time()) if await self._fails_tls(errors) else math.inf
             )
             if loop.time() + pause >= end or loop.time() >= tls_failed_s + TLS_PATIENCE_S:
                 raise in_shard(self.shard, self._unreachable(tuple(errors.values())))
-            self._report(began, f"a node to answer at {self._nodes.addresses}")
+            self._report(
+                began,
+                f"room: {full[0]}" if full else f"a node to answer at {self._nodes.addresses}",
+            )
             await asyncio.sleep(pause)
 
     async def _fails_tls(self, errors: Mapping[str, NokvError]) -> bool:
@@ -247,7 +284,7 @@ class Router:
     async def close(self) -> None:
         """Close all connections. Pending calls raise Unavailable."""
         self._closed = True
-        openings = [node.opening for node in self._used]
+        openings = [task for node in self._used for task in (node.opening, node.checking)]
         tasks = [task for task in (self._watch, self._finding, *openings) if task is not None]
         for task in tasks:
             task.cancel()
@@ -255,6 +292,8 @@ class Router:
         for node in dict.fromkeys((*self._nodes, *self._used)):
             if node.connection is not None:
                 await node.connection.close()
+            if node.asking is not None:
+                await asyncio.wait([node.asking])
 
     def beside(self, shard: int) -> Router:
         """Return the router of another shard. It is not started yet."""
@@ -269,6 +308,13 @@ class Router:
         )
         made._first, made.credential = self, self.credential
         return made
+
+    def connect_to_all(self) -> None:
+        """From now on, keep a connection to every node, so that a failover needs no handshake."""
+        if not self._wants_all:
+            self._wants_all = True
+            self._open_all(self.nodes)
+            self._changed.set()
 
     def _learn_all(self) -> None:
         """Learn all nodes of the volume, because a further shard may have moved to others."""
@@ -319,29 +365,50 @@ class Router:
         if (refusal := self.credential.refusal) is not None:
             raise refusal.reworded()
 
-    async def _connect(self, node: Node, shard: int) -> RpcConnection:
+    async def _connect(self, node: Node, shard: int, *, is_reread: bool = False) -> RpcConnection:
         credential, secret = self.credential, self.credential.secret
         try:
             connection = await RpcConnection.connect(
                 node.address,
                 hello_with(secret, self.cluster, self._agent),
                 timeout_s=CONNECT_TIMEOUT_S,
+                queue_s=QUEUE_S * self._rng.uniform(0.7, 1.0),
                 shard=shard,
                 tls=self.tls,
-                on_close=partial(credential.note, secret),
+                on_close=partial(self._ended, secret),
             )
         except TokenRefused as error:
             if not self.cluster:  # the node may be of another cluster
                 raise
-            raise credential.note(secret, error) from None
+            if error.remedy is not Remedy.NEW_CERTIFICATE:
+                raise credential.note(secret, error) from None
+            if is_reread:
+                raise credential.refuse(secret, error) from None
+            await self._read_certificate()
+            return await self._connect(node, shard, is_reread=True)
         credential.add(connection)
         return connection
+
+    def _ended(self, secret: bytes, error: NokvError) -> None:
+        self.credential.note(secret, error)
+        self._changed.set()
+
+    def _open_all(self, nodes: Sequence[Node]) -> None:
+        """Begin to open the missing connections, except to nodes that have just failed."""
+        now_s = asyncio.get_running_loop().time()
+        for node in () if self._closed or self.credential.is_refused else nodes:
+            if node.live is None and node.opening is None and node.rest_until_s <= now_s:
+                self._begin_opening(node)
 
     def _begin_opening(self, node: Node) -> asyncio.Task[RpcConnection]:
         task = asyncio.get_running_loop().create_task(
             self._open(node), name=f"nokv-connect-{node.address}"
         )
-        self._used = [one for one in self._used if one.live or one.opening] + [node]
+        self._used = [
+            one
+            for one in self._used
+            if one is not node and (one.live or one.opening or one.checking)
+        ] + [node]
         node.opening = task
         task.add_done_callback(lambda done: _forget(node, done))
         return task
@@ -356,7 +423,8 @@ class Router:
             is_up = isinstance(error, _REFUSALS) or error.hint == CLIENT_HINT
             node.refusal = error if is_up or error.remedy is Remedy.CLOSE_FILES else None
             self._rest(node)
-            await self._read_certificate()
+            if not isinstance(error.__context__, ConnectionRefusedError):  # else the node is down
+                await self._read_certificate()
             raise
         node.refusal = None
         reply = connection.hello
@@ -366,18 +434,33 @@ class Router:
             raise WrongCluster(message, hint="give the addresses of one cluster only")
         self.cluster = reply.cluster
         self.caller, self.token_end_ns = reply.caller, reply.token_end_ns
-        self.volume = self.volume or reply.volume
         node.connection = connection
-        self._take_format(reply.format)
-        self.sharded = self.sharded or reply.sharded
         node.failures = 0
         node.rest_until_s = 0.0
         self._nodes.answered(node, reply.node)
+        self._take_hello(reply)
+        connection.on_silence = partial(self._suspect, node, connection)
+        connection.on_news = partial(self._take_news, connection)
+        self._take_news(connection)
+        if self.is_lazy and self._watch is None:
+            self._watch = asyncio.create_task(self._stay_connected(), name="nokv-router-watch")
+        return connection
+
+    def _take_hello(self, reply: HelloReply) -> None:
+        self.volume = self.volume or reply.volume
+        self._take_format(reply.format)
+        self.sharded = self.sharded or reply.sharded
         for other in reply.nodes:
             self._nodes.learn(other.node, other.address)
         if reply.leader and self.leader is None:
             self._leader = self._nodes.resolve(reply.leader)
-        return connection
+
+    def _take_news(self, connection: RpcConnection) -> None:
+        if (news := connection.news) is not None:
+            self._take_hello(news)
+            members = {0, *(one.node for one in news.nodes)}
+            self._has_lost_member |= any(node.number not in members for node in self._nodes)
+            self._changed.set()
 
     async def _read_certificate(self) -> None:
         """Take over a renewed certificate or authority, because mounts outlive both."""
@@ -414,31 +497,50 @@ class Router:
         now = asyncio.get_running_loop().time()
         node.rest_until_s = now + backoff_s(node.failures + 2, self._rng)
 
-    async def _connect_all(self, timeout_s: float) -> dict[str, NokvError]:
-        """Connect to all nodes. Return when one knows its volume, all have failed, or time is over.
+    async def _connect_one(self, timeout_s: float) -> dict[str, NokvError]:
+        """Try random nodes, a majority at most, until one knows its volume. Return errors."""
+        tasks: dict[Node, asyncio.Task[RpcConnection]] = {}
 
-        Return the errors by address.
-        """
-        nodes = self.nodes
-        tasks = [asyncio.ensure_future(self.connection(node)) for node in nodes]
-        # Created here, so that it retrieves the errors even if the caller is cancelled.
-        all_ended = asyncio.gather(*tasks, return_exceptions=True)
-        try:
+        async def wait(steps: int, step_s: float) -> None:
+            for _ in range(steps):
+                waiting = [task for task in tasks.values() if not task.done()]
+                if self.volume is None and waiting:
+                    await asyncio.wait(waiting, timeout=step_s, return_when=asyncio.FIRST_COMPLETED)
+
+        self.check_token()
+        head_start_s = min(HEAD_START_S, timeout_s / 4)
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for next_done in asyncio.as_completed(tasks):
-                    try:
-                        await next_done
-                    except NokvError:
-                        continue
-                    if self.volume is not None:
-                        break
-        except TimeoutError:
-            pass
-        for task in tasks:
-            task.cancel()
-        results = await all_ended
-        ended = zip(nodes, results, strict=True)
-        return {node.address: error for node, error in ended if isinstance(error, NokvError)}
+                for node in self._order(None):
+                    opening = sum(bool(one.opening) for one in self._nodes)
+                    may_open = node.opening or 2 * opening <= len(self.nodes)
+                    if self.volume is None and node.live is None and may_open:
+                        tasks[node] = node.opening or self._begin_opening(node)
+                        await wait(HEAD_START_STEPS, head_start_s / HEAD_START_STEPS)
+                await wait(1, CONNECT_TIMEOUT_S)
+        if self.volume is not None:
+            self._home = next((node for node in tasks if node.live), None)
+            await self._drop_attempts(head_start_s)
+        errors = {}
+        for node, task in tasks.items():
+            try:
+                if task.done() and not task.cancelled():
+                    task.result()
+            except NokvError as error:
+                errors[node.address] = error
+        return errors
+
+    async def _drop_attempts(self, wait_s: float) -> None:
+        """Give up the slower nodes. Try the addresses that the cluster does not advertise instead.
+
+        They may be the only way to their nodes, for example through tunnels.
+        """
+        self._open_all([node for node in self._nodes if not node.number])
+        for node in self._nodes:
+            if node.number and node.opening is not None:
+                node.opening.cancel()
+        if tasks := [node.opening for node in self._nodes if node.opening is not None]:
+            await asyncio.wait(tasks, timeout=wait_s)
 
     async def _ask_for_volume(self) -> None:
         """Ask nodes for the volume record that did not have it when they were connected."""
@@ -482,6 +584,8 @@ class Router:
     def doubt(self, connection: RpcConnection, error: NokvError) -> None:
         """Record that this connection may no longer lead to the leader."""
         node = self._leader
+        if isinstance(error, Overloaded):
+            return
         if node is None or (node.connection is not None and node.connection is not connection):
             return
         self._leader = None
@@ -534,17 +638,20 @@ class Router:
 
     async def _find_forever(self) -> None:
         began = asyncio.get_running_loop().time()
-        attempt = 0
+        attempt, wait_s = 0, CONNECT_TIMEOUT_S
         while True:
             self.check_token()
             if self._leader is None:
-                self._leader = await self._ask_for_leader()
+                self._leader = await self._ask_for_leader() or self._leader
             if self._leader is not None:
                 try:
-                    await self.connection(self._leader)
+                    async with asyncio.timeout(wait_s):
+                        await self.connection(self._leader)
+                except TimeoutError:  # if the others name it again, it is only busy
+                    self._leader, wait_s = None, QUEUE_S / 2
                 except NokvError:
                     self._leader = None  # the others may name a dead leader until the election
-                else:
+                if self.leader is not None:
                     return
             self._learn_all()
             self._report(began, f"a leader among {self._nodes.addresses}")
@@ -584,14 +691,28 @@ class Router:
         return found
 
     async def _status(self, node: Node) -> StatusReply | None:
+        """Return a node's status, if it comes soon. A later call waits for the same request.
+
+        After an election all clients ask. If they repeated that, no answer would come in time.
+        """
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 connection = await self.connection(node)
-                reply = await connection.call(Status(), timeout_s=PROBE_TIMEOUT_S)
+                if node.asking is None or node.asking.done():
+                    node.asking = asyncio.create_task(self._ask_for_status(node, connection))
+                return await asyncio.shield(node.asking)
         except (NokvError, TimeoutError):
+            return None
+
+    async def _ask_for_status(self, node: Node, connection: RpcConnection) -> StatusReply | None:
+        try:
+            reply = await connection.call(Status(), timeout_s=READ_ATTEMPT_S)
+        except NokvError:
             return None
         if not isinstance(reply, StatusReply):
             return None
+        if reply.role == "leader" and self._leader is None:
+            self._leader = node
         self._take_members(reply)
         self._take_format(reply.format)
         self.sharded = self.sharded or reply.sharded
@@ -620,12 +741,20 @@ class Router:
             except PASSING as error:
                 self.doubt(connection, error)
                 pause = backoff_s(attempt, self._rng)
+                if isinstance(error, Overloaded) and isinstance(body, Propose):
+                    pause = backoff_s(attempt + OVERLOAD_ATTEMPTS, self._rng)
                 if loop.time() + pause >= end:
                     lost = Unavailable(f"found no leader within {of_s or timeout_s:g} s")
                     last = lost if isinstance(error, NotLeader) else error
                     raise in_shard(self.shard, last) from None
                 attempt += 1
                 await asyncio.sleep(pause)
+
+    async def any_status(self) -> StatusReply | None:
+        """Return the status of a node, if possible without a new connection; None if it fails."""
+        return await self._status(
+            self._leader if self._leader and self.leader else self._order(None)[0]
+        )
 
     async def leader_status(self, timeout_s: float) -> StatusReply:
         """Return the status of the leader, which knows the members and their progress.
@@ -662,18 +791,34 @@ class Router:
 
     # ------------------------------------------------------------ reads
 
-    def pick(self) -> RpcConnection | None:
-        """Return the connection with the fewest calls in flight; prefer the leader's if equal."""
-        best = self.leader
+    def pick(self, *, is_past: bool = False) -> RpcConnection | None:
+        """Return the connection with the fewest calls in flight.
+
+        Among equal ones, prefer the leader's, or for a snapshot that to this client's random node.
+        """
+        first = self._leader
+        if is_past:
+            if self._home is None or self._home.live is None:
+                self._home = self._rng.choice([one for one in self._nodes if one.live] or [None])
+            first = self._home
+        elif first is not None and first.live is None:
+            self._follower_reads += 1
+            if not self._follower_reads % FOLLOWER_READS:
+                self._open_all([first])
+        if first is None or first.live is None:
+            first = self._home
+        best = first.live if first is not None and not first.is_silent else None
         if best is not None and best.in_flight == 0:
             return best
         now = asyncio.get_running_loop().time()
         for node in self._nodes:
             live = node.live
-            if live is None or node.rest_until_s > now:
+            if live is None or node.rest_until_s > now or node.is_silent:
                 continue
             if best is None or live.in_flight < best.in_flight:
                 best = live
+        if best is not None and best.in_flight == SPREAD_CALLS:
+            self._open_all(self.nodes)
         return best
 
     async def query(self, query: Query, timeout_s: float, node: Node | None = None) -> QueryReply:
@@ -686,11 +831,14 @@ class Router:
         self.check_loop()
         if self.root:
             query = confine(query, self.root)
-        connection = self.pick() if node is None else node.live
-        if connection is not None:
+        is_past = bool(getattr(query.read, "at_version", 0))
+        connection = self.pick(is_past=is_past) if node is None else node.live
+        if connection is not None and not self.throttle.gap_s:
             try:
                 reply = await connection.call(query, timeout_s=min(timeout_s, READ_ATTEMPT_S))
             except PASSING as error:
+                if isinstance(error, Overloaded) and not self.throttle.gap_s:
+                    self.throttle.refused(math.inf)
                 return await self._query_again(query, timeout_s, node, connection, error)
             if isinstance(reply, QueryReply):
                 return reply
@@ -720,18 +868,22 @@ class Router:
                 if left_s <= 0:
                     raise in_shard(self.shard, _no_answer(reasons))
                 try:
-                    async with asyncio.timeout(left_s):
-                        connection = await self.connection(node)
-                    left_s = max(0.001, end - loop.time())
-                    reply = await connection.call(query, timeout_s=min(left_s, READ_ATTEMPT_S))
+                    reply = await self._query_in_turn(node, query, end)
                 except PASSING as passed:
                     reasons[node.address] = passed.message
                     self._rest(node)
                 except TimeoutError:
-                    reasons[node.address] = "no connection in time"
+                    late = (
+                        "the nodes are overloaded"
+                        if self.throttle.gap_s
+                        else "no connection in time"
+                    )
+                    reasons.setdefault(node.address, late)
                     self._rest(node)
                 else:
                     node.failures = 0
+                    if reasons and only is None:
+                        self._home = node
                     if isinstance(reply, QueryReply):
                         return reply
                     reasons[node.address] = f"answered with {type(reply).__name__}"
@@ -744,68 +896,117 @@ class Router:
             self._report(began, f"an answer from {self._nodes.addresses}")
             await asyncio.sleep(pause)
 
+    async def _query_in_turn(self, node: Node, query: Query, end_s: float) -> ResponseBody:
+        """Ask one node, as soon as the throttle allows. Raises TimeoutError if nothing was sent."""
+        async with asyncio.timeout_at(end_s):
+            await self.throttle.wait()
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                connection = await self.connection(node)
+        sent_s = asyncio.get_running_loop().time()
+        try:
+            reply = await connection.call(
+                query, timeout_s=min(max(0.001, end_s - sent_s), READ_ATTEMPT_S)
+            )
+        except NokvError as error:
+            if isinstance(error, Overloaded):
+                self.throttle.refused(sent_s)
+            elif not isinstance(error, PASSING):
+                self.throttle.answered(sent_s)
+            raise
+        self.throttle.answered(sent_s)
+        return reply
+
     def _order(self, failed: RpcConnection | None) -> list[Node]:
-        """Return the nodes in the order to try them: the leader first, failed ones last."""
+        """Return the nodes in the order to try them: connected ones first, failed ones last."""
         now = asyncio.get_running_loop().time()
 
-        def rank(node: Node) -> tuple[bool, bool, bool, bool, float]:
+        def rank(node: Node) -> tuple[bool, bool, bool, float]:
             just_failed = failed is not None and node.connection is failed
-            resting = node.rest_until_s > now
-            return (
-                just_failed,
-                resting,
-                node is not self._leader,
-                node.live is None,
-                self._rng.random(),
-            )
+            resting = node.rest_until_s > now or node.is_silent
+            return just_failed, resting, node.live is None, self._rng.random()
 
         return sorted(self._nodes, key=rank)
 
     # ------------------------------------------------------------ liveness
 
-    async def _ping_forever(self) -> None:
-        """Close connections to nodes that do not answer pings, and connect to the others."""
+    async def _stay_connected(self) -> None:
+        """Keep a connection to a member, so that the client follows when all nodes are replaced."""
         loop = asyncio.get_running_loop()
-        members_due_s = loop.time() + MEMBERS_INTERVAL_S
-        ended: set[RpcConnection] = set()
+        asked_s, share = loop.time(), self._rng.uniform(0.5, 1.0)
         while True:
-            await asyncio.sleep(PING_INTERVAL_S)
-            if self.credential.is_refused:
-                continue
-            known = ended
-            ended = {one.connection for one in self.nodes if one.connection and not one.live}
-            if loop.time() >= members_due_s or ended - known:  # that node may have been replaced
-                members_due_s = loop.time() + MEMBERS_INTERVAL_S
+            self._changed.clear()
+            is_told = self.format >= NEWS_FORMAT
+            due_s = asked_s + (share * MEMBERS_INTERVAL_S if is_told else OLD_MEMBERS_INTERVAL_S)
+            if loop.time() >= due_s or self._has_lost_member:
                 await self._ask_for_members()
-            for node in self.nodes:
-                if node.live is None and node.opening is None and node.rest_until_s <= loop.time():
-                    self._begin_opening(node)
-            busy = (node for node in self.nodes if node.live is not None)
-            waiting = [node for node in busy if (c := node.live) and (c.in_flight or c.streams)]
-            await asyncio.gather(*(self._ping(node) for node in waiting))
+                asked_s = loop.time()
+            elif self._missing():
+                await asyncio.sleep(RECONNECT_S)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(SPARE_S * share):
+                        while any(node.live for node in self._nodes) and not self._has_lost_member:
+                            self._changed.clear()
+                            await self._changed.wait()
+                self._open_all(self._missing())
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(due_s):
+                        await self._changed.wait()
+
+    def _missing(self) -> list[Node]:
+        """Return the nodes to which even an idle client should connect."""
+        nodes = self.nodes
+        if self._wants_all or any(node.live for node in nodes):
+            return [
+                one for one in nodes if one.live is None and (self._wants_all or not one.number)
+            ]
+        return [one for one in nodes if one.opening] or self._order(None)[:1]
 
     async def _ask_for_members(self) -> None:
-        """Refresh the list of members, before all known nodes may have been replaced."""
-        known = [node for node in self.nodes if node.live is not None]
-        if known:
-            leads = self._leader if self._leader in known else None
-            await self._status(leads or self._rng.choice(known))
+        """Refresh the list of members. Only the leader's list removes any."""
+        status = None if self._has_lost_member else await self.any_status()
+        self._has_lost_member = False
+        known = {one.number for one in self._nodes} - {0}
+        if status is None or not status.leader or known - {one.node for one in status.members}:
+            found = await self._ask_for_leader()
+            self._leader = self._leader if self.leader else found
 
-    async def _ping(self, node: Node) -> None:
-        connection = node.live
-        if connection is None:
-            return
-        started_ns = boot_ns()
+    def _suspect(self, node: Node, connection: RpcConnection) -> None:
+        if node.checking is None and not self._closed:
+            node.checking = asyncio.create_task(self._check(node, connection), name="nokv-ping")
+
+    async def _check(self, node: Node, connection: RpcConnection) -> None:
+        """Close the connection to a silent node, unless it is only slow."""
         try:
-            await connection.call(Ping(), timeout_s=PING_TIMEOUT_S)
-        except (Unavailable, DeadlineExceeded):
-            waited_ms = (boot_ns() - started_ns) // 1_000_000
-            log.info("%s answered no ping in %d ms: reconnecting", node.address, waited_ms)
-            self._rest(node)
-            self.doubt(connection, Unavailable(f"{node.address} does not answer"))
-            await connection.close()
-        except NokvError:
-            return
+            if await self._is_dead(node, connection):
+                log.info("%s answers no ping: reconnecting", node.address)
+                self._rest(node)
+                self.doubt(connection, Unavailable(f"{node.address} does not answer"))
+                connection.abort()
+        finally:
+            node.checking, node.is_silent = None, False
+
+    async def _is_dead(self, node: Node, connection: RpcConnection) -> bool:
+        """Ping a node, and ask another one about it. Any answer counts, also to other calls."""
+        heard_s = connection.heard_s
+
+        async def is_silent() -> bool:
+            await asyncio.sleep(0.001)  # if this process stood still, it first reads its sockets
+            return connection.heard_s == heard_s and not connection.closed
+
+        for number in range(1, PINGS_MAX + 1):
+            if await is_silent():
+                with suppress(NokvError):
+                    await connection.call(Ping(), timeout_s=number * PING_TIMEOUT_S)
+            if not await is_silent():
+                return False
+            node.is_silent = True
+            other = next((one for one in self._order(None) if one.number != node.number), None)
+            if other is not None and (status := await self._status(other)) and await is_silent():
+                if status.leader != node.number:
+                    return True
+                connection.give_up_reads()
+        return await is_silent()
 
 
 def _no_answer(reasons: Mapping[str, str]) -> Unavailable:

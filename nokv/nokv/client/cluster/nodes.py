@@ -13,7 +13,7 @@ from typing import Final
 
 from nokv.errors import InvalidArgument, NokvError
 from nokv.wire.connection import RpcConnection
-from nokv.wire.rpc import Member
+from nokv.wire.rpc import Member, StatusReply
 
 log = logging.getLogger("nokv.client")
 
@@ -36,6 +36,12 @@ class Node:
         self.refusal: NokvError | None = None
         """Why the last connection was refused, if the node may be up."""
         self.opening: asyncio.Task[RpcConnection] | None = None
+        self.asking: asyncio.Task[StatusReply | None] | None = None
+        """The last request for its status."""
+        self.checking: asyncio.Task[None] | None = None
+        """Finds out whether the node is slow or dead, while it is silent."""
+        self.is_silent = False
+        """Whether it has missed a ping meanwhile."""
 
     @property
     def live(self) -> RpcConnection | None:

@@ -10,14 +10,17 @@ import asyncio
 import base64
 import hashlib
 import logging
+import math
 import random
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from nokv.client.cluster.node_routing import PASSING, READ_ATTEMPT_S, Router
+from nokv.client.cluster.node_routing import HEAD_START_STEPS, PASSING, READ_ATTEMPT_S, Router
 from nokv.client.cluster.nodes import Node
+from nokv.client.cluster.signed_batches import Batches
 from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     Forbidden,
@@ -27,6 +30,7 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
     Overloaded,
+    WrongCluster,
 )
 from nokv.objects.interface import LIST_NAMES_MAX, Data
 from nokv.objects.layout import sums_of
@@ -34,7 +38,9 @@ from nokv.objects.retry import RetryingStore
 from nokv.objects.s3.bucket_urls import is_protected
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Part
+from nokv.types.formats import SIGN_READS_FORMAT
 from nokv.types.sources import decode_foreign
+from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
@@ -56,6 +62,8 @@ log = logging.getLogger("nokv.client")
 
 PROXY_S: Final = 30.0
 """Deadline of a request for which the node uses the store."""
+HEAD_START_S: Final = 2.0
+"""How long a client waits for one signer, which may be starting, before it also tries another."""
 WATCH_S: Final = 0.5
 """How often the client checks that its signer's node still answers."""
 SILENT_S: Final = 10.0
@@ -69,6 +77,9 @@ RECHECK_S: Final = 5.0
 UNREACHED_S: Final = 60.0
 """How long the node proxies the bytes of a source whose host has not answered this client."""
 
+_PASSING: Final = (*PASSING, WrongCluster)
+"""Another cluster may have taken the address of a node to which the router is not connected."""
+
 _BUSY: Final = frozenset({408, 409, 429, 503})
 
 
@@ -79,6 +90,12 @@ class SignerLink:
         self._router = router
         self._rng = rng
         self._node: Node | None = None
+        self._node_failures = 0
+        """The router's count for that node when its signer was connected."""
+        self._failed: set[Node] = set()
+        """The nodes whose signers could not be connected since the last success."""
+        self._sought_s = math.inf
+        """Since when no signer has answered a hello."""
         self._connection: RpcConnection | None = None
         self._opening: asyncio.Task[RpcConnection] | None = None
         self._needs_leader = False
@@ -101,15 +118,16 @@ class SignerLink:
                 self._heard_s = time.monotonic()
                 self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)
             reply = await connection.call(body, timeout_s=timeout_s)
-        except PASSING as error:
+        except _PASSING as error:
             self._router.check_token()
             if isinstance(error, NotLeader) and connection is not None and not connection.closed:
                 self._needs_leader = True
                 self._router.doubt_leader()
             if connection is not None and not isinstance(error, Overloaded):
                 connection.abort()
+            hint = error.hint if isinstance(error, Overloaded) else "see the logs of the nodes"
             raise ObjectStoreUnavailable(
-                f"no signer answers: {error.message}", hint="see the logs of the nodes"
+                f"no signer answers: {error.message}", hint=hint
             ) from error
         except ObjectStoreUnavailable:
             self._heard_s, self._failures = time.monotonic(), self._failures + 1
@@ -130,23 +148,67 @@ class SignerLink:
             await self._connection.close()
 
     async def _open(self) -> RpcConnection:
+        """Try one or two nodes. The store's retries try the others, until its deadline."""
         router = self._router
-        live = [node for node in router.nodes if node.live is not None]
-        if self._needs_leader or not live:
-            leader = await router.find_leader(READ_ATTEMPT_S)
-            live = [node for node in router.nodes if node.live is leader]
-        others = [node for node in live if node is not self._node]
-        self._node = self._rng.choice(others or live or router.nodes)
-        self._connection = await router.connect_signer(self._node)
-        self._heard_s, self._failures = time.monotonic(), 0
+        self._sought_s = min(self._sought_s, time.monotonic())
+        if self._failed.issuperset(router.nodes):
+            self._failed.clear()
+            # Members or certificates may be new. Loaders must not all ask while a signer starts.
+            is_lost = time.monotonic() - self._sought_s > SILENT_S
+            if is_lost and not any(node.live for node in router.nodes):
+                await router.connection(self._rng.choice(router.nodes))
+        if self._needs_leader:
+            await router.find_leader(READ_ATTEMPT_S)
+        nodes = sorted(router.nodes, key=self._rank)[: 1 if self._needs_leader else 2]
+        try:
+            node, self._connection = await self._connect_first(nodes)
+        except Overloaded:
+            self._sought_s = math.inf
+            raise
+        self._sought_s = math.inf
+        self._failed.clear()
+        self._heard_s, self._failures, self._node_failures = time.monotonic(), 0, node.failures
         return self._connection
+
+    async def _connect_first(self, nodes: list[Node]) -> tuple[Node, RpcConnection]:
+        """Return the attempt that succeeds first. A hung node looks like one with a queue."""
+        attempts: dict[asyncio.Task[RpcConnection], Node] = {}
+        try:
+            for node in nodes:
+                self._failed.add(node)
+                task = asyncio.create_task(self._router.connect_signer(node))
+                attempts[task] = node
+                for _ in range(HEAD_START_STEPS if node is not nodes[-1] else 0):
+                    await asyncio.wait([task], timeout=HEAD_START_S / HEAD_START_STEPS)
+                if task.done():
+                    break
+            done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+            first = done.pop()
+            if first.exception() and len(attempts) > 1:  # the other one may still succeed
+                del attempts[first]
+                (first,), _ = await asyncio.wait(attempts)
+            self._node = attempts.pop(first)
+            return self._node, first.result()
+        finally:
+            for task in attempts:
+                task.cancel()
+            for other in await asyncio.gather(*attempts, return_exceptions=True):
+                if isinstance(other, RpcConnection):
+                    other.abort()
+
+    def _rank(self, node: Node) -> tuple[float, ...]:
+        """Prefer a node that is known to answer. The leader has connections from all writers."""
+        leads = node.live is not None and node.live is self._router.leader
+        is_unfit = self._needs_leader and not leads
+        is_tried = node in self._failed, node is self._node
+        return is_unfit, *is_tried, node.live is None, leads, node.failures > 0, self._rng.random()
 
     def _watch(self) -> None:
         """Leave a signer that hangs, or whose node the router has given up."""
         connection, self._watching = self._connection, None
         if connection is None or self._node is None or not connection.in_flight:
             return
-        if self._node.live is None:
+        if self._node.live is None and self._node.failures not in {0, self._node_failures}:
             connection.abort()
         elif time.monotonic() - self._heard_s > self._silent_s:
             self._silent_s = min(2 * self._silent_s, PROXY_S)  # the line may be slow
@@ -164,6 +226,7 @@ class SignedStore:
     def __init__(self, router: Router, rng: random.Random) -> None:
         self._router = router
         self._link = SignerLink(router, rng)
+        self._batches = Batches(partial(self._link.call, timeout_s=PROXY_S))
         self._http: HttpClient | None = None
         self._signs_puts = False
         self._is_direct = False
@@ -195,6 +258,18 @@ class SignedStore:
             # From here, the endpoint may be another server, which would accept uploads too.
             self._is_direct = answer.status == 200 and volume.volume.encode() in bytes(answer.body)
 
+    def announce(self, part: Part) -> AbstractContextManager[object]:
+        """Let the next request to the signer ask for this part too."""
+        if not self._is_direct or self._router.format < SIGN_READS_FORMAT or part.is_masked:
+            return nullcontext()
+        found, offset, length, _ = part
+        if isinstance(found, Piece):
+            foreign = decode_foreign(found.data)
+            read = GetForeign(foreign, found.extent, found.start + offset, length)
+            return self._batches.announce(read)
+        shard = self._router.shard
+        return self._batches.announce(GetObject(shard, found, offset, length, _tickets_in(part)))
+
     async def get_part(self, name: str, part: Part) -> Data:
         """Return bytes of an object. Zeros replace those without a ticket.
 
@@ -202,8 +277,7 @@ class SignedStore:
         """
         found, offset, length = part.object, part.offset, part.length
         assert isinstance(found, StoredObject)
-        tickets = tuple(one for one in part.tickets if -one.length < one.offset - offset < length)
-        request = self._router.shard, found, offset, length, tickets
+        request = self._router.shard, found, offset, length, _tickets_in(part)
         is_proxied = part.is_masked or not self._may_go_direct()
         timeout_s = PROXY_S if is_proxied else READ_ATTEMPT_S
         reply = await self._ask(GetObject(*request, is_proxied), timeout_s)
@@ -257,6 +331,8 @@ class SignedStore:
     async def _ask(
         self, request: GetObject | GetForeign | PutObject, timeout_s: float
     ) -> ObjectReply:
+        if not isinstance(request, PutObject) and (found := await self._batches.take(request)):
+            return found
         return expect(await self._link.call(request, timeout_s), ObjectReply)
 
     async def _send(
@@ -315,6 +391,7 @@ class SignedStore:
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.gather(self._checking, return_exceptions=True)
+        await self._batches.close()
         await self._link.close()
         if self._http is not None:
             await self._http.close()
@@ -337,6 +414,12 @@ class RetryingSignedStore(RetryingStore):
         """Return bytes of a foreign object."""
         get = partial(self.inner.get_piece, piece, offset, length)
         return await self._retry("get", "an imported object", get, length)
+
+
+def _tickets_in(part: Part) -> tuple[Ticket, ...]:
+    return tuple(
+        one for one in part.tickets if -one.length < one.offset - part.offset < part.length
+    )
 
 
 def _http_client(url: str, authorities: bytes) -> HttpClient:

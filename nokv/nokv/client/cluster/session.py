@@ -39,7 +39,7 @@ from nokv.types.results import Leased, Result, SessionOpened
 from nokv.types.values import Caller, Marks
 from nokv.wire.codec import encode_command, failure_of, result_codec
 from nokv.wire.connection import error_of
-from nokv.wire.rpc import Propose, Renew, RenewReply, ResultsReply
+from nokv.wire.rpc import RENEWAL_WAIT_S, Propose, Renew, RenewReply, ResultsReply
 
 log = logging.getLogger("nokv.client")
 
@@ -52,6 +52,9 @@ DRIFT_PARTS: Final = 1000
 """... and a thousandth of that time earlier, which exceeds the drift between two clocks."""
 
 RENEWALS_PER_TTL: Final = 6
+STANDBY_S: Final = 10.0, 30.0
+"""At a random age in this range, a session connects to all nodes. After an election, the handshakes
+of thousands of clients would take longer than their sessions last."""
 LEASE_POLL_S: Final = 1.0
 """Interval of renewals while a read lease waits to be applied."""
 
@@ -183,11 +186,15 @@ class Session:
 
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
+        standby_ns = self._clock_ns() + 1e9 * self._rng.uniform(*STANDBY_S)
+        early_s = 0.0
         while self.valid:
+            if self._clock_ns() >= standby_ns:
+                self._router.connect_to_all()
             pause_s = (
                 min(interval_s, LEASE_POLL_S)
                 if self.read_versions.waiting_for_lease
-                else interval_s
+                else interval_s - early_s
             )
             try:
                 async with asyncio.timeout(pause_s):
@@ -198,11 +205,17 @@ class Session:
             if self._lapsed:  # a renewal would only keep its locks from others
                 break
             try:
+                sent_ns = self._clock_ns()
                 await self.renew(interval_s)
+                # Clients that were answered together come back together, which wakes the node once.
+                was_kept = self._clock_ns() - sent_ns > 50_000_000
+                early_s = min(0.9 * RENEWAL_WAIT_S, interval_s / 4) if was_kept else 0.0
             except (SessionExpired, TokenRefused) as error:
                 self._die(error)
             except NokvError as error:
                 log.info("session %x was not renewed: %s", self.id, error.message)
+                await asyncio.sleep(self._rng.uniform(0, interval_s / 10))
+                self.renew_soon()
         self._die(SessionExpired(f"session {self.id:x} could not be renewed in time"))
 
     def renew_soon(self) -> None:
@@ -217,6 +230,8 @@ class Session:
             Unavailable, DeadlineExceeded: no leader answered in time.
         """
         sent_ns = self._clock_ns()
+        if sent_ns + timeout_s * 1e9 > self._valid_until_ns:
+            timeout_s = min(timeout_s, 3 * RENEWAL_WAIT_S)  # the leader then answers at once
         self._frame += 1
         floor, leases = self.read_versions.marks(self._frame, sent_ns)
         marks = Marks(self.id, self._frame, floor, self.uploads.watermark, leases)

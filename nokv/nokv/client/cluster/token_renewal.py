@@ -158,8 +158,10 @@ class Renewal:
         if is_known:
             async with greeted(router, self._credential, ASK_S) as new:
                 router.token_end_ns = new.token_end_ns
-        end_ns = router.token_end_ns
-        left_s = max(0, end_ns - (await router.leader_status(ASK_S)).cluster_ns) / 1e9
+        end_ns, status = router.token_end_ns, await router.any_status()
+        if status is None:
+            return
+        left_s = max(0, end_ns - status.cluster_ns) / 1e9
         if end_ns != self._end_ns:
             self._end_ns, self._warn_s = end_ns, now_s + left_s - min(WARN_S, left_s / WARN_PARTS)
             return

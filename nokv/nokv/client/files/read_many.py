@@ -33,7 +33,9 @@ AHEAD: Final = 2
 """Groups of files read in advance, for each GET in flight: some end early and wait for others."""
 
 GAP_BYTES: Final = SUM_BYTES // 2
-"""Unwanted bytes between two files of a pack that cost less than another request."""
+"""Unwanted bytes between two files of a pack that cost less than another request.
+
+A token has no tickets for them, so a node would have to proxy the whole range."""
 
 SAVED_TOGETHER: Final = 16
 """Files that one thread writes in turn. They share the sync of their directory."""
@@ -98,7 +100,7 @@ def group(files: Iterable[File]) -> list[Group]:
         members.sort(key=lambda one: one[0].offset)
         end = -GAP_BYTES - 1
         for packed, file in members:
-            if packed.offset > end + GAP_BYTES:
+            if packed.offset > end + (0 if packed.tickets else GAP_BYTES):
                 groups.append(Group([], []))
             groups[-1].files.append(file)
             groups[-1].packed.append(packed)

@@ -56,6 +56,10 @@ SHARED_BYTES_MIN: Final = 2 * CHUNK_BYTES // EXTENTS_PER_CHUNK_MAX
 APPEND_BYTES_MAX: Final = 128 * CHUNK_BYTES
 """A longer file takes several uploads, because one command must hold the map of each."""
 
+EARLIER_FILES_MAX: Final = 16
+"""Files of the last checkpoint in which a rank looks for its tensors if the number of ranks has
+changed, because another rank then writes a replicated tensor. Otherwise it opens only its own."""
+
 Place = tuple[int, int]
 """The offset and length of a piece."""
 
@@ -64,6 +68,12 @@ Write = Callable[[BinaryIO], object]
 
 _UNUSABLE: Final = (NotFound, ObjectStoreError, PermissionDenied, PredicateFailed, Stale)
 """Errors of an earlier file that was pruned, replaced or damaged."""
+
+
+def earlier_ranks(rank: int, ranks: int, before: int) -> list[int]:
+    """Return the ranks whose files a rank opens, if the last checkpoint had `before` ranks."""
+    near = range(1 if before == ranks else min(before, EARLIER_FILES_MAX))
+    return [(rank + one) % before for one in near]
 
 
 def write_pieces(

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import os
-from contextlib import suppress
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from nokv.client import reserved
+from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import AnyPath, at, plain_path
@@ -20,6 +24,7 @@ from nokv.client.versions.snapshots import (
     temporary_snapshot,
 )
 from nokv.errors import (
+    AlreadyExists,
     NokvError,
     NotFound,
     NotPermitted,
@@ -27,6 +32,8 @@ from nokv.errors import (
     ResultTooLarge,
     SnapshotGone,
 )
+from nokv.types.reads import AttrReply, GetAttr
+from nokv.types.views import SnapshotReply
 
 log = logging.getLogger("nokv.client")
 
@@ -38,6 +45,15 @@ RENEWALS: Final = 8
 
 SPARE_S: Final = 3600.0
 """A dataset's snapshot always has this much more than a week, so that renewals are rare."""
+
+ROUND_S: Final = 2.0
+"""Clients that compare one directory at the same time share a snapshot in each such period."""
+
+ROUNDS: Final = 8
+"""The rounds that a client tries if other clocks are ahead of its own."""
+
+SHARED_TTL_S: Final = 60.0
+"""The life of that snapshot, which no client deletes."""
 
 
 async def take(core: Core, options: Options, path: AnyPath, name: str, ttl_s: float) -> None:
@@ -79,27 +95,76 @@ async def snapshot_dataset(core: Core, options: Options, path: AnyPath) -> str:
     would reach the limit of snapshots.
     """
     snapshots, prefix = Snapshots(core, options), f"dataset-{reserved.owner_of(core.caller)}-"
-    own = [
-        one
-        for one in await snapshots.list(path)
-        if one.name.startswith(prefix) and one.path == plain_path(path)
-    ]
-    if own:
-        last, probe = max(own, key=lambda one: one.version), f"probe-{os.urandom(16).hex()}"
-        await take(core, options, path, probe, TTL_S)
-        try:
+    async with _probe(core, options, path) as now:
+        own = [
+            one
+            for one in await snapshots.list(path)
+            if one.name.startswith(prefix) and one.path == plain_path(path)
+        ]
+        if last := max(own, key=lambda one: one.version, default=None):
             with suppress(NotFound, SnapshotGone, ResultTooLarge):
-                now = await snapshots.get(probe)
-                is_same = (now.view, now.inode, now.maker) == (last.view, last.inode, last.maker)
-                if is_same and not await _differ(core, options, last.name, probe):
-                    await keep_dataset(core, options, last.name)
+                if _is_alike(last, now) and (
+                    last.version >= now.version
+                    or not await _differ(core, options, last.name, now.name)
+                ):
+                    await keep_dataset(core, options, last)
                     return last.name
-        finally:
-            await release(core, options, probe)
-    name = prefix + os.urandom(16).hex()
-    op = temporary_snapshot(at(path), name, path, LEASE_S + 2 * SPARE_S)
-    await send_snapshot(core, options, op)
-    return name
+        # Clients with the same probe choose the same name. No later snapshot gets it.
+        name, ttl_s = prefix + _digest(now.snapshot, now.created_wall_ns), LEASE_S + 2 * SPARE_S
+        made = await _create_or_get(core, options, path, name, ttl_s)
+        if not _is_alike(made, now) or made.version < now.version:
+            made = await _create_or_get(core, options, path, prefix + os.urandom(16).hex(), ttl_s)
+        return made.name
+
+
+@asynccontextmanager
+async def _probe(core: Core, options: Options, path: AnyPath) -> AsyncIterator[SnapshotReply]:
+    """Yield a snapshot that was made during this call. Thousands of ranks cannot each have one."""
+    name = "probe-" + _digest(reserved.owner_of(core.caller), plain_path(path))
+    try:
+        await take(core, options, path, name, TTL_S)
+    except AlreadyExists:
+        if shared := await _shared_probe(core, options, path, name):
+            yield shared
+            return
+        await take(core, options, path, name := f"probe-{os.urandom(16).hex()}", TTL_S)
+    try:
+        yield await Snapshots(core, options).get(name)
+    finally:
+        await release(core, options, name)
+
+
+async def _shared_probe(
+    core: Core, options: Options, path: AnyPath, prefix: str
+) -> SnapshotReply | None:
+    """Return the snapshot of the next round; None if clocks differ, or its name is misused."""
+    first = int(time.time() / ROUND_S) + 1
+    for number in range(first, first + ROUNDS):
+        try:
+            await Snapshots(core, options).get(name := f"{prefix}-{number}")
+        except NotFound:  # so it will have all that the caller has written
+            await asyncio.sleep(min(ROUND_S, number * ROUND_S - time.time()))
+            made = await _create_or_get(core, options, path, name, SHARED_TTL_S)
+            attr = (await ask(core, options, GetAttr(at(path)), AttrReply)).attr
+            is_own = (made.view, made.inode, made.maker) == (attr.view, attr.inode, core.caller.uid)
+            return made if is_own else None
+    return None
+
+
+async def _create_or_get(
+    core: Core, options: Options, path: AnyPath, name: str, ttl_s: float
+) -> SnapshotReply:
+    with suppress(AlreadyExists):
+        await send_snapshot(core, options, temporary_snapshot(at(path), name, path, ttl_s))
+    return await Snapshots(core, options).get(name)
+
+
+def _is_alike(one: SnapshotReply, other: SnapshotReply) -> bool:
+    return (one.view, one.inode, one.maker) == (other.view, other.inode, other.maker)
+
+
+def _digest(*parts: object) -> str:
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:32]
 
 
 async def _differ(core: Core, options: Options, since: str, until: str) -> bool:
@@ -107,21 +172,34 @@ async def _differ(core: Core, options: Options, since: str, until: str) -> bool:
     return await anext(Comparison(core, options).diff(since, until, expand=False), None) is not None
 
 
-async def keep_dataset(core: Core, options: Options, name: str) -> bool:
+async def find_dataset(core: Core, options: Options, name: str) -> SnapshotReply:
+    """Return the snapshot of a dataset, or raise SnapshotGone."""
+    try:
+        return await Snapshots(core, options).get(name)
+    except NotFound:
+        raise _gone(name) from None
+
+
+async def keep_dataset(core: Core, options: Options, snapshot: SnapshotReply) -> bool:
     """Keep a snapshot for at least another week. Return False if the caller may not renew it.
 
     Raises:
         SnapshotGone: it was deleted or has expired.
     """
-    snapshots = Snapshots(core, options)
+    now = await find_dataset(core, options, snapshot.name)
+    if (now.snapshot, now.created_wall_ns) != (snapshot.snapshot, snapshot.created_wall_ns):
+        raise _gone(snapshot.name)
     try:
-        left_s = (await snapshots.get(name)).left_s
-        if left_s is not None and left_s < LEASE_S + SPARE_S:
-            await snapshots.renew(name, ttl_s=LEASE_S + 2 * SPARE_S)
+        if now.left_s is not None and now.left_s < LEASE_S + SPARE_S:
+            await Snapshots(core, options).renew(now.name, ttl_s=LEASE_S + 2 * SPARE_S)
     except NotFound:
-        message = f"snapshot {name!r} of the dataset does not exist: it may have expired"
-        hint = "to go on with the present files, leave the dataset out of the state that you load"
-        raise SnapshotGone(message, hint=hint) from None
+        raise _gone(now.name) from None
     except (NotPermitted, PermissionDenied):
         return False
     return True
+
+
+def _gone(name: str) -> SnapshotGone:
+    message = f"snapshot {name!r} of the dataset does not exist: it may have expired"
+    hint = "to go on with the present files, leave the dataset out of the state that you load"
+    return SnapshotGone(message, hint=hint)

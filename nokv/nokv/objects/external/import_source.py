@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING
@@ -187,15 +187,22 @@ class Sources:
     Args:
         load: returns the records of all sources.
         policy: limits the retries; None: do not retry.
+        known: records to use until a source is missing or fails.
     """
 
-    def __init__(self, load: LoadSources, policy: RetryPolicy | None = None) -> None:
+    def __init__(
+        self, load: LoadSources, policy: RetryPolicy | None = None, known: tuple[Source, ...] = ()
+    ) -> None:
+        self._known = known
         self._load = load
         self._policy = policy
         self._open: dict[int, tuple[SourceBucket, Retries | None]] = {}
 
     async def bucket(self, found: ForeignObject) -> SourceBucket:
         """Return the source of an object. Raises ObjectMissing if it was removed."""
+        if known := self._known:
+            self._known = ()
+            self._take(known)
         if found.source not in self._open:
             await self.reload()
         if found.source not in self._open:
@@ -205,8 +212,10 @@ class Sources:
 
     async def reload(self) -> None:
         """Read the records again, and forget the sources that were changed or removed."""
-        sources, before = await self._load(), self._open
-        self._open = {}
+        self._take(await self._load())
+
+    def _take(self, sources: Iterable[Source]) -> None:
+        before, self._open = self._open, {}
         for source in sources:
             known = before.get(source.place.number)
             if known is None or known[0].source != source:

@@ -2,7 +2,8 @@
 
 The process measures the time that it spends on each token. While others are active, a token then
 pauses so that this is at most a quarter of all. Sockets, the log and the store's commits serve
-everybody at once and are not measured: the second quarter is for these.
+everybody at once and are not measured: the second quarter is for these. An operator can give a
+token another share.
 """
 
 from __future__ import annotations
@@ -13,13 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.types.commands import Command
 from nokv.types.values import Caller
 
-PARTS: Final = 4
-"""A token gets one of so many parts of the time."""
 BURST_S: Final = 0.04
-"""It may catch up on its part of this much time."""
+"""A token may catch up on its part of this much time."""
 QUIET_S: Final = 0.1
 """A client counts as active for so long after a read or command. Work for tokens does not count."""
 TURN_S: Final = 0.005
@@ -47,10 +47,10 @@ class _Meter:
     """When the pause for the work so far ends."""
     turn_s: float = 0.0
 
-    def add(self, cost_s: float, now_s: float, *, is_alone: bool) -> None:
+    def add(self, cost_s: float, now_s: float, percent: int, *, is_alone: bool) -> None:
         begun_s = now_s - cost_s
         free_s = begun_s - BURST_S if is_alone else max(self.free_s, begun_s - BURST_S)
-        self.free_s = free_s + PARTS * min(cost_s, COST_S_MAX)
+        self.free_s = free_s + 100 / percent * min(cost_s, COST_S_MAX)
         self.turn_s += cost_s
 
 
@@ -58,11 +58,16 @@ class Shares:
     """The shares of all tokens at one process. `may_read` tells whether the state can be read."""
 
     def __init__(
-        self, now_s: Callable[[], float], later: Later, may_read: Callable[[], bool]
+        self,
+        now_s: Callable[[], float],
+        later: Later,
+        may_read: Callable[[], bool],
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
         self.now_s: Final = now_s
         self.later: Final = later
         self.may_read: Final = may_read
+        self._limits_of = limits_of
         self.spent_s = 0.0
         """The measured time of all tokens."""
         self.by_name: Final[dict[str, Share]] = {}
@@ -81,6 +86,7 @@ class Shares:
             for name in [name for name, one in self.by_name.items() if one.is_idle]:
                 del self.by_name[name]
             found = self.by_name[caller.grant.name] = Share(self)
+        found.percent = self._limits_of(caller).share_percent
         return found
 
     def note(self, share: Share | None) -> None:
@@ -123,6 +129,7 @@ class Share:
 
     def __init__(self, shares: Shares) -> None:
         self._all = shares
+        self.percent = DEFAULT_LIMITS.share_percent
         self._work = _Meter()
         self._intake = _Meter()
         """The part for reading requests. Only this delays pings and renewals of sessions."""
@@ -228,11 +235,11 @@ class Share:
         shares = self._all
         shares.spent_s += cost_s
         now_s, is_alone = shares.now_s(), shares.is_alone(self)
-        self._work.add(cost_s, now_s, is_alone=is_alone)
+        self._work.add(cost_s, now_s, self.percent, is_alone=is_alone)
         if also is None:
             shares.note(self)
         else:
-            also.add(cost_s, now_s, is_alone=is_alone)
+            also.add(cost_s, now_s, self.percent, is_alone=is_alone)
 
     def _wake_later(self) -> None:
         if self._is_due:

@@ -15,14 +15,17 @@ import os
 import re
 import socket
 import ssl
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
+from itertools import groupby, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.errors import TooLarge
 from nokv.server.datadir import SIGNER_FOLDER, home, shard_of_group
+from nokv.server.net.descriptors import limits
 from nokv.wire.framing import FrameParser
 from nokv.wire.rpc import SIGNER
 from nokv_replication import ReplicationError
@@ -37,10 +40,16 @@ NAME: Final = "door"
 FIRST_BYTES_MAX: Final = 64 * 1024
 """Maximum size of what was read from a connection that is passed on."""
 
-PATIENCE_S: Final = 2.0
-"""How long a connection waits for a process that has too many to take."""
+PATIENCE_S: Final = 5.0
+"""How long a connection waits for a process that is starting, or has too many to take."""
+
+START_S: Final = 20.0
+"""No connection waits for a process that has not started after so long."""
 
 PAUSE_S: Final = 0.01
+
+SOCKETS_A_MESSAGE: Final = 32
+"""By default, Linux queues only ten messages for a process."""
 
 REASON_BYTES_MAX: Final = 1024
 """Maximum size of a reason in a report."""
@@ -96,39 +105,82 @@ class ServerNames:
 # ---------------------------------------------------------------- passing on
 
 
-def pass_on(folder: Path, port: Port, fd: int, first: bytes) -> bool:
-    """Pass a connection to the process of the shard in `folder`.
+class _Waiting(NamedTuple):
+    message: bytes
+    fd: int
+    end_s: float
 
-    `first` is all that was read from it. Return False if no process takes it. The caller must close
-    its own copy of the socket.
-    """
-    if len(first) > FIRST_BYTES_MAX:
-        return False
-    try:
-        _send(folder, port, fd, first)
-    except OSError as error:
-        if error.errno in _NO_PROCESS:
+
+class Outbox:
+    """The connections on their way to other processes of the node."""
+
+    def __init__(self) -> None:
+        self._by_folder: dict[Path, deque[_Waiting]] = {}
+        self._absent_s: dict[Path, float] = {}
+        """Since when connections have waited in vain for a process to run."""
+        self._room = limits().queued
+
+    def pass_on(
+        self,
+        folder: Path,
+        port: Port,
+        fd: int,
+        first: bytes,
+        start: Callable[[], None] | None = None,
+    ) -> bool:
+        """Pass a connection to the process in `folder`. If it does not run, `start` may start it.
+
+        `first` is all that was read from the connection. Return False if no process takes it. The
+        caller must close its own copy of the socket.
+        """
+        if len(first) > FIRST_BYTES_MAX:
             return False
-        end_s = asyncio.get_running_loop().time() + PATIENCE_S
-        _send_later(folder, port, os.dup(fd), first, end_s)
-    return True
+        loop, message = asyncio.get_running_loop(), bytes([port]) + first
+        if folder not in self._by_folder:
+            try:
+                _send_message(folder, [message], fd)
+            except OSError as error:
+                if error.errno in _NO_PROCESS:
+                    if start is None:
+                        return False
+                    start()
+                else:
+                    self._absent_s.pop(folder, None)
+            else:
+                self._absent_s.pop(folder, None)
+                return True
+        absent_s = self._absent_s.get(folder)
+        if absent_s is not None and (start is None or loop.time() >= absent_s + START_S):
+            return False
+        if folder not in self._by_folder:
+            self._by_folder[folder] = deque()
+            loop.call_later(PAUSE_S, self._send_waiting, folder)
+        if self._room:  # otherwise the client connects again
+            self._by_folder[folder].append(_Waiting(message, os.dup(fd), loop.time() + PATIENCE_S))
+            self._room -= 1
+        return True
 
-
-def _send_later(folder: Path, port: Port, fd: int, first: bytes, end_s: float) -> None:
-    """Repeat to pass a connection on, because the process has too many to take."""
-    loop = asyncio.get_running_loop()
-    try:
-        _send(folder, port, fd, first)
-    except OSError as error:
-        if error.errno not in _NO_PROCESS and loop.time() < end_s:
-            loop.call_later(PAUSE_S, _send_later, folder, port, fd, first, end_s)
-            return
-        log.info("closed a connection that %s does not take: %s", folder.name, error)
-    os.close(fd)
-
-
-def _send(folder: Path, port: Port, fd: int, first: bytes) -> None:
-    _send_message(folder, [bytes([port]), first], fd)
+    def _send_waiting(self, folder: Path) -> None:
+        loop, waiting = asyncio.get_running_loop(), self._by_folder[folder]
+        while waiting:
+            groups = groupby(islice(waiting, SOCKETS_A_MESSAGE), lambda one: one.message)
+            message, equal = next(groups)
+            fds = [one.fd for one in equal]
+            try:
+                _send_message(folder, [message], *fds)
+                self._absent_s.pop(folder, None)
+            except OSError as error:
+                if error.errno in _NO_PROCESS:
+                    self._absent_s.setdefault(folder, loop.time())
+                if loop.time() < waiting[0].end_s:
+                    loop.call_later(PAUSE_S, self._send_waiting, folder)
+                    return
+                log.info("closed a connection that %s does not take: %s", folder.name, error)
+                del fds[1:]  # the others may have time left
+            for _ in fds:
+                os.close(waiting.popleft().fd)
+                self._room += 1
+        del self._by_folder[folder]
 
 
 def report(folder: Path, shard: int, reason: str, metrics: bytes = b"") -> None:
@@ -157,7 +209,7 @@ def _send_message(folder: Path, message: list[bytes], *fds: int) -> None:
 class HandoffSender:
     """Hands connections from shard 0's process to the node's other shards, and to its signer.
 
-    `start_signer` is called when a client asks for a signer that does not run. It asks again.
+    `start_signer` is called when a client asks for a signer that does not run.
     """
 
     def __init__(
@@ -169,6 +221,7 @@ class HandoffSender:
         start_signer: Callable[[], None] = lambda: None,
     ) -> None:
         self._start_signer = start_signer
+        self._outbox = Outbox()
         self._data_dir = data_dir
         self._cluster = cluster
         self._names = ServerNames() if tls else None
@@ -178,11 +231,9 @@ class HandoffSender:
     def pass_client_on(self, shard: int, fd: int, first: bytes) -> bool:
         """Pass a client's connection on. Return whether the shard has a process here."""
         if shard == SIGNER:
-            is_taken = pass_on(self._data_dir / SIGNER_FOLDER, Port.RPC, fd, first)
-            if not is_taken:
-                self._start_signer()
-            return is_taken
-        return shard > 0 and pass_on(home(self._data_dir, shard), Port.RPC, fd, first)
+            folder = self._data_dir / SIGNER_FOLDER
+            return self._outbox.pass_on(folder, Port.RPC, fd, first, self._start_signer)
+        return shard > 0 and self._outbox.pass_on(home(self._data_dir, shard), Port.RPC, fd, first)
 
     def pass_peer_on(self, fd: int, first: bytes) -> bool | None:
         """Pass a peer's connection on, if its first bytes name another shard.
@@ -192,7 +243,7 @@ class HandoffSender:
         """
         shard = self._named(first) if self._names is None else self._names.shard(first)
         if shard:
-            pass_on(home(self._data_dir, shard), Port.PEER, fd, first)
+            self._outbox.pass_on(home(self._data_dir, shard), Port.PEER, fd, first)
         return None if shard is None else shard > 0
 
     def _named(self, first: bytes) -> int | None:
@@ -245,12 +296,14 @@ class HandoffReceiver:
     def _readable(self) -> None:
         while True:
             try:
-                data, fds, _, _ = socket.recv_fds(self._socket, FIRST_BYTES_MAX + 1, 1)
+                data, fds, _, _ = socket.recv_fds(
+                    self._socket, FIRST_BYTES_MAX + 1, SOCKETS_A_MESSAGE
+                )
             except BlockingIOError:
                 return
-            if fds and data:
-                self._take(Port(data[0]), socket.socket(fileno=fds[0]), data[1:])
-            elif data[:1] == bytes([_REPORT]) and self._on_report is not None:
+            for fd in fds:
+                self._take(Port(data[0]), socket.socket(fileno=fd), data[1:])
+            if data[:1] == bytes([_REPORT]) and self._on_report is not None:
                 reason, _, metrics = data[2:].decode(errors="replace").partition("\n")
                 self._on_report(data[1], reason, metrics)
 

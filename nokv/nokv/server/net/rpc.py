@@ -13,8 +13,9 @@ import asyncio
 import logging
 import socket
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, cast
 
 import msgspec
@@ -36,9 +37,13 @@ from nokv.errors import (
 )
 from nokv.monitoring.exposition import Histogram
 from nokv.server.config import RpcConfig
+from nokv.server.net.clients import Clients, Rate
+from nokv.server.net.deadlines import Deadlines
+from nokv.server.net.descriptors import limits
 from nokv.server.net.fair_share import Shares
 from nokv.server.net.tls_acceptor import BACKLOG, TlsAcceptor
 from nokv.server.net.token_auth import Tokens, Use, unconfirmed
+from nokv.server.net.turns import Turns
 from nokv.server.tls import NodeTls
 from nokv.types.values import Caller, Lenient
 from nokv.wire.codec import fields_of
@@ -52,12 +57,15 @@ from nokv.wire.rpc import (
     Hello,
     HelloReply,
     Ping,
+    PollRecalls,
     Pong,
+    Renew,
     Request,
     RequestBody,
     Response,
     ResponseBody,
     Role,
+    Status,
     request_codec,
     response_codec,
 )
@@ -71,25 +79,24 @@ OUTPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 TURN_REQUESTS_MAX: Final = 512
 """Requests taken from one connection before other connections and replication get their turn."""
 
-SWEEP_S: Final = 0.05
-"""How often deadlines are checked."""
-
 STREAM_ERROR_ID: Final = 0
-"""Id of an error that belongs to no request; the server then closes the connection."""
-
-REFUSALS_MAX: Final = 64
-"""Connections beyond the limit that may wait for their refusal. Further ones are closed at once."""
+"""Id of what belongs to no request. After such an error, the server closes the connection."""
 
 TOKEN_SHARE: Final = 4
 """One token may have a quarter of the open requests, and of their bytes."""
 
-STRANGERS_MAX: Final = 64
-"""TLS connections without a certificate that have sent no hello yet. Beyond it, the oldest ends."""
+URGENT_FACTOR: Final = 2
+"""The limits of open requests are so much higher for renewals, operators and the node itself."""
+
+OPERATORS_MORE: Final = 16
+"""Connections beyond the limit, so that an operator can revoke a client that has all others."""
 
 STRANGER_BYTES_MAX: Final = 64 * 1024
-"""How much such a connection may send before its hello is accepted."""
+"""How much a TLS connection without a certificate may send before its hello is accepted."""
 
 _WRITE_HIGH_BYTES: Final = 1024 * 1024
+_RENEWALS: Final = frozenset({Renew, PollRecalls, Status})
+"""With `Status`, a client finds the leader for its renewal."""
 _PONG: Final = Pong()
 _encode: Final = msgspec.msgpack.encode
 
@@ -188,12 +195,18 @@ class RpcServer:
         self.now_s: Final = now_s
         self.tokens: Final = tokens
         """Admits the connections that show a token; None: the server refuses them."""
+        self.clients = Clients(now_s)
         self.shares: Shares | None = None
         """Limits the time for the requests of each token; None: nothing does."""
         self.requires_auth = False
         """Whether a connection needs a token or a certificate even without TLS."""
-        self.strangers: dict[Connection, int] = {}
-        """TLS connections with neither certificate nor hello -> bytes received; oldest first."""
+        self.limits: Final = limits()
+        self.strangers: OrderedDict[Connection, int] = OrderedDict()
+        """Connections without a hello -> bytes received; oldest first."""
+        self.intake: Final = Turns(now_s)
+        """Reads the requests of connections that have no share."""
+        self.deadlines: Final = Deadlines(now_s, self._missed)
+        self.hellos: Final = Deadlines(now_s, Connection.hello_is_late)
         self.shard: Final = shard
         self.refusal: Callable[[int], str] = lambda _shard: ""
         """Returns why the process of another shard stays down, or an empty string."""
@@ -229,12 +242,17 @@ class RpcServer:
             self._acceptor = TlsAcceptor(
                 lambda: Connection(self),
                 tls.rpc,
+                limits=self.limits,
                 handshake_s=config.hello_ms / 1000,
                 on_failure=self._count_failure,
                 pass_on=None if shard else self._pass_on_unread,
             )
-        self._sweeper: asyncio.TimerHandle | None = None
         self._drained: asyncio.Future[None] | None = None
+
+    @property
+    def handshakes_total(self) -> int:
+        """The number of TLS handshakes that this process has begun."""
+        return 0 if self._acceptor is None else self._acceptor.handshakes_total
 
     def use_tls(self, tls: NodeTls) -> None:
         """Use other TLS settings for new connections."""
@@ -280,8 +298,8 @@ class RpcServer:
             except TimeoutError:
                 log.warning("stopped with %d requests unanswered", self.requests)
         self.flush()
-        if self._sweeper is not None:
-            self._sweeper.cancel()
+        self.deadlines.cancel()
+        self.hellos.cancel()
         for connection in list(self.connections):
             connection.end()
         if self.tokens is not None:
@@ -303,38 +321,34 @@ class RpcServer:
         for connection in dirty:
             connection.flush()
 
+    def announce(self, news: HelloReply) -> None:
+        """Tell all clients that the answer to their hello has changed. Older ones ignore that."""
+        for connection in list(self.connections):
+            self.intake.add((connection, HelloReply), partial(connection.announce, news))
+
     def settled(self) -> None:
         """Wake `stop` if no request is open any more."""
         if not self.requests and self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
 
-    # ------------------------------------------------------------ deadlines
+    # ------------------------------------------------------------ limits
 
-    def sweep_soon(self) -> None:
-        """Check deadlines until no request is open and no hello is due. An idle server sleeps."""
-        if self._sweeper is None:
-            self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
+    def _missed(self, call: Call) -> None:
+        self.late_total += 1
+        call.fail(DeadlineExceeded("the node could not answer in time"))
 
-    def _sweep(self) -> None:
-        self._sweeper = None
-        if self.requests or not all(one.greeted for one in self.connections):
-            self.sweep_soon()
-            now_s = self.now_s()
-            for connection in list(self.connections):
-                connection.sweep(now_s)
-
-    def has_its_share(self, use: Use) -> bool:
+    def has_its_share(self, use: Use, factor: int) -> bool:
         """Return whether new requests of a token must be refused, to leave room for others."""
         return (
-            use.requests * TOKEN_SHARE >= self.config.requests_max
-            or use.request_bytes * TOKEN_SHARE >= self.config.request_bytes_max
+            use.requests * TOKEN_SHARE >= factor * self.config.requests_max
+            or use.request_bytes * TOKEN_SHARE >= factor * self.config.request_bytes_max
         )
 
-    def full(self) -> bool:
-        """Return whether new requests must be refused."""
-        config = self.config
+    def full(self, factor: int) -> bool:
+        """Return whether new requests must be refused, with limits that are so much higher."""
         return (
-            self.requests >= config.requests_max or self.request_bytes >= config.request_bytes_max
+            self.requests >= factor * self.config.requests_max
+            or self.request_bytes >= factor * self.config.request_bytes_max
         )
 
 
@@ -343,11 +357,10 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_backlog",
-        "_began_s",
         "_calls",
-        "_excessive",
         "_first",
         "_greeting",
+        "_hello_due_s",
         "_identity",
         "_is_dismissed",
         "_output",
@@ -361,6 +374,7 @@ class Connection(asyncio.Protocol):
         "_writing_paused",
         "caller",
         "greeted",
+        "rate",
         "role",
     )
 
@@ -371,7 +385,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._parser = FrameParser()
         self._backlog: deque[bytes] = deque()
-        """Frames of the last read that wait for room. Reading is paused while there are any."""
+        """Frames that wait for room or for their turn. Reading is paused when more arrive."""
         self._calls: set[Call] = set()
         self._streams: dict[int, Stream] = {}
         """Open streams by the id of the request that opened them."""
@@ -379,12 +393,11 @@ class Connection(asyncio.Protocol):
         self._reading_paused = False
         self._writing_paused = False
         self._take_due = False
-        self._began_s = server.now_s()
+        self._hello_due_s = server.now_s() + server.config.hello_ms / 1000
         self.greeted = False
         """Whether a hello was accepted."""
         self.role: int = Role.CLIENT
-        self._excessive = False
-        """Whether there were too many connections when this one was opened."""
+        self.rate = Rate(server.now_s())
         self._identity: Identity | None = None
         """The identity in the client's certificate; None without one."""
         self.caller: Caller | None = None
@@ -400,11 +413,7 @@ class Connection(asyncio.Protocol):
         """Accept the connection. If there are too many, its hello gets an error."""
         self._transport = cast("asyncio.Transport", transport)
         server = self._server
-        excess = len(server.connections) - server.config.connections_max
-        if excess >= 0:
-            server.overloaded_total += 1
-            self._excessive = True
-        if server.stopping or excess >= REFUSALS_MAX:
+        if server.stopping:
             self._transport.abort()
             return
         self._transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
@@ -413,11 +422,10 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         server.connections.add(self)
-        if server.tls is not None and self._identity is None:
-            server.strangers[self] = 0
-            if len(server.strangers) > STRANGERS_MAX:
-                next(iter(server.strangers)).dismiss(Overloaded("too many clients send no hello"))
-        server.sweep_soon()
+        server.strangers[self] = 0
+        if len(server.strangers) > server.limits.silent:
+            next(iter(server.strangers)).dismiss(Overloaded("too many clients send no hello"))
+        server.hellos.add(self, self._hello_due_s)
         if self._first:
             self.data_received(self._first)
 
@@ -449,10 +457,14 @@ class Connection(asyncio.Protocol):
         """Give up the connection's token, requests and streams."""
         server = self._server
         server.strangers.pop(self, None)
+        server.hellos.remove(self, self._hello_due_s)
+        server.intake.forget(self)
+        server.clients.leave(self)
         if server.tokens is not None:
             server.tokens.leave(self, self._use)
         for call in self._calls:
             call.open = False
+            server.deadlines.remove(call, call.deadline_s)
             self._count(-1, call)
         self._calls.clear()
         streams, self._streams = self._streams, {}
@@ -483,7 +495,7 @@ class Connection(asyncio.Protocol):
             return
         strangers = self._server.strangers
         try:
-            if self in strangers:
+            if self in strangers and self._server.tls is not None and self._identity is None:
                 strangers[self] += len(data)
                 if strangers[self] > STRANGER_BYTES_MAX:
                     raise TooLarge("the hello is too large")
@@ -492,6 +504,8 @@ class Connection(asyncio.Protocol):
             self._condemn(error)
             return
         if frames:
+            if self._backlog:
+                self._pause_reading()
             self._backlog.extend(frames)
             self._take()
 
@@ -510,13 +524,16 @@ class Connection(asyncio.Protocol):
         )
 
     def _take(self) -> None:
-        """Handle requests now, or when the share of the connection's token allows."""
-        shares = self._server.shares
-        share = None if shares is None else shares.of(self.caller)
-        if share is None:
+        """Handle requests now, or when it is the turn of the connection or its token."""
+        server = self._server
+        if not self.greeted:  # the queue of handshakes sets the pace
             self._take_turn()
-        elif not share.take(self._take_turn):
-            self._pause_reading()
+        elif share := server.shares and server.shares.of(self.caller):
+            share.take(self._take_turn)
+        elif self.role == Role.WORKER:  # it confirms tokens
+            self._take_turn()
+        else:
+            server.intake.add(self, self._take_turn)
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and self._transport is not None:
@@ -552,6 +569,7 @@ class Connection(asyncio.Protocol):
     def _take_one(self, data: bytes, now_s: float) -> None:
         server = self._server
         server.requests_total += 1
+        self.rate.add(now_s)
         try:
             request = request_codec.decode(data)
         except BadRequest as error:
@@ -564,8 +582,9 @@ class Connection(asyncio.Protocol):
             else:
                 self._pass_on(request, data)
             return
-        if self._use is not None and self._use.until_s <= now_s:  # the process was suspended
-            self.dismiss(unconfirmed())
+        if self._use is not None and self._use.until_s <= now_s:
+            self.suspend(unconfirmed())
+            self._send(request.id, error_reply(unconfirmed()))
             return
         if isinstance(body, Ping):
             self._send(request.id, _PONG)
@@ -575,17 +594,18 @@ class Connection(asyncio.Protocol):
             return
         limit_ms = server.config.deadline_ms
         left_ms = min(request.deadline_ms or limit_ms, limit_ms)
-        if server.full() or server.stopping or request.shard != server.shard or left_ms < 0:
+        is_urgent = type(body) in _RENEWALS or self.role != Role.CLIENT
+        factor = URGENT_FACTOR if is_urgent else 1
+        if server.full(factor) or server.stopping or request.shard != server.shard or left_ms < 0:
             self._send(request.id, error_reply(self._refusal(request)))
             return
-        if self._use is not None and server.has_its_share(self._use):
+        if self._use is not None and server.has_its_share(self._use, factor):
             server.overloaded_total += 1
             self._send(request.id, error_reply(Overloaded("the token has too many open requests")))
             return
         call = Call(self, request.id, now_s, now_s + left_ms / 1000, len(data))
         self._calls.add(call)
-        if not server.requests:
-            server.sweep_soon()
+        server.deadlines.add(call, call.deadline_s)
         self._count(1, call)
         try:
             server.handler.handle(call, body)
@@ -659,16 +679,19 @@ class Connection(asyncio.Protocol):
                 WrongCluster("the first request of a connection must be a hello"), request.id
             )
             return
-        if self._excessive:
-            limit = self._server.config.connections_max
-            message = f"this node has reached its limit of {limit} connections"
-            hint = "close other clients, or raise rpc.connections_max on the nodes"
-            self._send(request.id, error_reply(Overloaded(message, hint=hint)))
-            self.end()
-            return
         server, hello = self._server, request.body
         server.strangers.pop(self, None)
+        server.hellos.remove(self, self._hello_due_s)
+        limit = server.config.connections_max or server.limits.served
+        limit += OPERATORS_MORE * (hello.role == Role.ADMIN)
+        if len(server.connections) - len(server.strangers) > limit and hello.role != Role.WORKER:
+            server.overloaded_total += 1
+            message = f"this node has reached its limit of {limit} connections"
+            hint = "close other clients, or raise rpc.connections_max on the nodes"
+            self.dismiss(Overloaded(message, hint=hint), request.id)
+            return
         try:
+            server.clients.enter(self, hello, self._transport)
             reply = server.handler.hello(hello)
             self._check_credentials(hello)
         except NokvError as error:
@@ -713,9 +736,18 @@ class Connection(asyncio.Protocol):
         self._send(number, replace(reply, caller=self.caller, token_end_ns=end_ns))
         self._take_soon()
 
+    def suspend(self, error: NokvError) -> None:
+        """End the open requests and streams. Their commands may still be applied."""
+        for call in list(self._calls):
+            call.fail(Unavailable(error.message))
+        for number, stream in list(self._streams.items()):
+            self.end_stream(number, error)
+            stream.ended()
+
     def dismiss(self, error: NokvError, number: int = STREAM_ERROR_ID) -> None:
         """Send an error and close the connection. It gets no further answers or events."""
         self._is_dismissed = True
+        self._server.connections.discard(self)
         self._drop_all()
         self._send(number if self._greeting is None else self._greeting[0], error_reply(error))
         self.end()
@@ -737,14 +769,18 @@ class Connection(asyncio.Protocol):
         self._server.hostile_total += 1
         self.dismiss(error, number)
 
-    def sweep(self, now_s: float) -> None:
-        """Fail requests that missed their deadline. Close the connection if the hello is late."""
-        if not self.greeted and now_s - self._began_s > self._server.config.hello_ms / 1000:
-            self._condemn(DeadlineExceeded("the client sent no hello in time"))
-            return
-        for call in [call for call in self._calls if call.deadline_s <= now_s]:
-            self._server.late_total += 1
-            call.fail(DeadlineExceeded("the node could not answer in time"))
+    def hello_is_late(self) -> None:
+        """Close the connection, because its time for the hello is over."""
+        self._condemn(DeadlineExceeded("the client sent no hello in time"))
+
+    def announce(self, news: HelloReply) -> None:
+        """Send a newer answer to the hello, if the client has sent one."""
+        if self._greeting is not None:  # its token may be false
+            number, reply = self._greeting
+            self._greeting = number, replace(news, requires_auth=reply.requires_auth)
+        elif self.greeted:
+            self._send(STREAM_ERROR_ID, news)
+            self.flush()
 
     # ------------------------------------------------------------ answers
 
@@ -753,6 +789,7 @@ class Connection(asyncio.Protocol):
         server = self._server
         call.open = False
         self._calls.discard(call)
+        server.deadlines.remove(call, call.deadline_s)
         self._count(-1, call)
         server.seconds.observe(server.now_s() - call.arrived_s)
         self._send(call.id, body)

@@ -1,4 +1,4 @@
-"""Accepts TLS connections and limits the number of handshakes in progress.
+"""Accepts TLS connections and limits their number in each stage before the hello.
 
 The event loop's own server does not limit connections that never finish their handshake.
 """
@@ -7,20 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import select
 import socket
 import ssl
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, cast
 
+from nokv.server.net.descriptors import Limits
 from nokv.server.net.handoff import ServerNames
+from nokv.server.net.handshake_queue import HandshakeQueue
 from nokv.wire.tls import reason_of
 
 log = logging.getLogger("nokv.rpc")
 
-BACKLOG: Final = 256
+BACKLOG: Final = 4096
 
-HANDSHAKES_MAX: Final = 64
-"""Maximum number of handshakes in progress. Beyond it, the oldest one is dropped."""
+ACCEPTS_A_TURN: Final = 64
 
 LOG_PAUSE_S: Final = 10.0
 """Minimum time between two log lines about failed handshakes. All failures are counted."""
@@ -38,6 +41,7 @@ class TlsAcceptor:
     Args:
         factory: creates the protocol.
         context: the server's TLS context.
+        limits: for the stages.
         handshake_s: time limit for a handshake.
         on_failure: called for each failed connection.
         pass_on: receives the shard that a connection names, if it is not 0, and the socket, from
@@ -49,6 +53,7 @@ class TlsAcceptor:
         factory: Callable[[], asyncio.Protocol],
         context: ssl.SSLContext,
         *,
+        limits: Limits,
         handshake_s: float,
         on_failure: Callable[[], None],
         pass_on: Callable[[int, int], bool] | None = None,
@@ -61,8 +66,12 @@ class TlsAcceptor:
         self._names = ServerNames()
         self._socket: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
-        # Handshakes in progress, oldest first.
-        self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._admitting: set[asyncio.Task[None]] = set()
+        self._silent: OrderedDict[socket.socket, asyncio.Task[None]] = OrderedDict()
+        """Connections that have not begun their handshake, oldest first."""
+        self._silent_max = limits.silent
+        self._queue = HandshakeQueue(limits)
+        self.handshakes_total = 0
         self._log_after_s = 0.0
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
@@ -80,7 +89,7 @@ class TlsAcceptor:
 
     async def stop(self) -> None:
         """Stop listening and cancel the handshakes in progress."""
-        tasks = [task for task in (self._accepting, *self._handshakes) if task is not None]
+        tasks = [task for task in (self._accepting, *self._admitting) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -88,52 +97,55 @@ class TlsAcceptor:
             self._socket.close()
 
     async def _accept_forever(self, listener: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         while True:
+            await _readable(listener)
             try:
-                accepted, _ = await loop.sock_accept(listener)
+                for _ in range(ACCEPTS_A_TURN):
+                    self.begin(listener.accept()[0])
+            except (BlockingIOError, ConnectionAbortedError):
+                pass
             except OSError as error:
                 log.warning("cannot accept a connection: %s", error)
                 await asyncio.sleep(ACCEPT_PAUSE_S)
-                continue
-            self.begin(accepted)
 
     def begin(self, accepted: socket.socket) -> None:
-        """Begin the handshake of a connection."""
-        if len(self._handshakes) >= HANDSHAKES_MAX:
-            self._on_failure()
-            oldest = next(iter(self._handshakes))
-            del self._handshakes[oldest]
-            oldest.cancel()
+        """Queue the handshake of a connection."""
+        accepted.settimeout(0)
         task = asyncio.get_running_loop().create_task(self._admit(accepted), name="rpc-handshake")
-        self._handshakes[task] = None
-        task.add_done_callback(lambda done: self._handshakes.pop(done, None))
+        self._admitting.add(task)
+        self._silent[accepted] = task
+        task.add_done_callback(lambda done: self._ended(done, accepted))
+        if len(self._silent) > self._silent_max:
+            self._silent.popitem(last=False)[1].cancel()
+
+    def _ended(self, task: asyncio.Task[None], accepted: socket.socket) -> None:
+        self._admitting.remove(task)
+        self._silent.pop(accepted, None)
+        accepted.close()
+        if task.cancelled():
+            self._on_failure()
 
     async def _admit(self, accepted: socket.socket) -> None:
         """Do the handshake. The protocol is created after the certificate was verified."""
-        loop = asyncio.get_running_loop()
-        try:
-            if self._pass_on is not None and await self._is_passed_on(accepted):
-                return
-            await loop.connect_accepted_socket(
-                self._factory, accepted, ssl=self.context, ssl_handshake_timeout=self._handshake_s
-            )
-        except OSError as error:  # includes ssl.SSLError and TimeoutError
-            self._on_failure()
-            self._report(error)
-
-    async def _is_passed_on(self, accepted: socket.socket) -> bool:
-        """Whether another shard's process has taken a connection. It is closed here then."""
-        assert self._pass_on is not None
-        taken = True
         try:
             async with asyncio.timeout(self._handshake_s):
                 shard = await self._shard_of(accepted)
-            taken = shard > 0 and self._pass_on(shard, accepted.fileno())
-        finally:
-            if taken:
-                accepted.close()
-        return taken
+            self._silent.pop(accepted, None)
+            if shard and self._pass_on is not None and self._pass_on(shard, accepted.fileno()):
+                return
+            async with self._queue.turn(str(accepted.getpeername()[:1])):
+                if _has_left(accepted):
+                    return
+                self.handshakes_total += 1
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    self._factory,
+                    socket.socket(fileno=accepted.detach()),
+                    ssl=self.context,
+                    ssl_handshake_timeout=self._handshake_s,
+                )
+        except OSError as error:  # includes ssl.SSLError and TimeoutError
+            self._on_failure()
+            self._report(error)
 
     async def _shard_of(self, accepted: socket.socket) -> int:
         """Return the shard that a connection names, without reading from it."""
@@ -153,6 +165,13 @@ class TlsAcceptor:
         if now_s >= self._log_after_s:
             self._log_after_s = now_s + LOG_PAUSE_S
             log.warning("a TLS handshake failed: %s", why(error))
+
+
+def _has_left(sock: socket.socket) -> bool:
+    """Return whether a client has closed its connection, as it does if another node is faster."""
+    poll = select.poll()
+    poll.register(sock, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 async def _readable(sock: socket.socket) -> None:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nokv.errors import NokvError, NotReady, Overloaded, TokenRefused
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX, TOKENS_A_PAGE
-from nokv.types.tokens import Token, TokensReply, hash_secret, id_of
+from nokv.types.tokens import NO_LIMITS, Token, TokenLimits, TokensReply, hash_secret, id_of
 from nokv.types.values import Caller, Grant
 
 CONFIRM_S: Final = 0.5
@@ -27,11 +27,20 @@ CONFIRM_S: Final = 0.5
 TRUST_S: Final = 1.8
 """How long a confirmation lasts."""
 
+SUSPENDED_S: Final = 5.0
+"""For so much longer, connections stay open but are not served. Otherwise a slow election would
+cost each client a handshake."""
+
 RETRY_S: Final = 0.05
 """Pause after a question that failed."""
 
 Ask = Callable[[tuple[int, ...]], Awaitable[TokensReply]]
 """Reads the tokens with these ids from shard 0, linearizably. Raises NokvError."""
+
+DEFAULT_LIMITS: Final = TokenLimits(SESSIONS_PER_TOKEN_MAX, share_percent=25)
+
+LimitsOf = Callable[[Caller], TokenLimits]
+"""Returns the limits in force for the caller of a connection with a token."""
 
 
 class Holder(Protocol):
@@ -39,6 +48,10 @@ class Holder(Protocol):
 
     def admit(self, use: Use, caller: Caller) -> None:
         """Answer the hello, and serve the connection as this caller while the token lasts."""
+        ...
+
+    def suspend(self, error: NokvError) -> None:
+        """End the open requests and streams with an error."""
         ...
 
     def dismiss(self, error: NokvError) -> None:
@@ -53,7 +66,10 @@ class Use:
     token: Token
     until_s: float
     """When its last confirmation ends."""
+    limits: TokenLimits = NO_LIMITS
     holders: set[Holder] = field(default_factory=set)
+    suspended_s: float = 0.0
+    """The last `until_s` that has passed."""
     requests: int = 0
     request_bytes: int = 0
     """Number and size of their unanswered requests."""
@@ -74,6 +90,8 @@ class Tokens:
         self._ask = ask
         self._now_s = now_s
         self._uses: dict[int, Use] = {}
+        self._by_name: dict[str, Use] = {}
+        """A grant has the name of the present token, but the id of the first one."""
         self._waiting: dict[Holder, tuple[bytes, bytes]] = {}
         """Connections whose hello has no answer yet, with the hashes of their present and first
         secrets (`nokv.wire.secret.both`)."""
@@ -90,6 +108,13 @@ class Tokens:
         """The number of tokens that have connections."""
         return len(self._uses)
 
+    def limits_of(self, caller: Caller) -> TokenLimits:
+        """Return the limits in force for a caller. After a renewal, they are those of the heir."""
+        use = None if caller.grant is None else self._by_name.get(caller.grant.name)
+        own = NO_LIMITS if use is None else use.limits
+        percent = own.share_percent or DEFAULT_LIMITS.share_percent
+        return TokenLimits(own.clients or self.clients_max, percent)
+
     def enter(self, holder: Holder, secret: bytes) -> None:
         """Admit or dismiss a connection later. All that arrive meanwhile share one question."""
         last, _, first = secret.decode("utf-8", "replace").partition(" ")
@@ -103,7 +128,13 @@ class Tokens:
         if use is not None and holder in use.holders:
             use.holders.remove(holder)
             if not use.holders:
-                del self._uses[id_of(use.token.digest)]
+                self._forget(id_of(use.token.digest))
+
+    def _forget(self, number: int) -> Use:
+        use = self._uses.pop(number)
+        if self._by_name.get(use.token.name) is use:
+            del self._by_name[use.token.name]
+        return use
 
     async def close(self) -> None:
         """Ask no more questions."""
@@ -149,16 +180,19 @@ class Tokens:
                     self.refused_total += 1
                     holder.dismiss(_refusal(token))
                 else:
-                    self._admit(holder, token, first, until_s)
+                    limits = dict(reply.limits).get(id_of(token.digest), NO_LIMITS)
+                    self._admit(holder, token, first, until_s, limits)
 
-    def _admit(self, holder: Holder, token: Token, first: Token, until_s: float) -> None:
-        use = self._uses.setdefault(id_of(token.digest), Use(token, until_s))
+    def _admit(
+        self, holder: Holder, token: Token, first: Token, until_s: float, limits: TokenLimits
+    ) -> None:
+        use = self._uses.setdefault(id_of(token.digest), Use(token, until_s, limits))
+        self._by_name[token.name] = use
         use.token, use.until_s = token, max(use.until_s, until_s)
-        if len(use.holders) >= self.clients_max:
+        if len(use.holders) >= (limits.clients or self.clients_max):
             message = f"token {token.name!r} has {len(use.holders)} connections to this node"
-            holder.dismiss(
-                Overloaded(message, hint="close some clients, or raise auth.clients_max")
-            )
+            hint = "close some clients, or use a token for more: nokv token create --clients N"
+            holder.dismiss(Overloaded(message, hint=hint))
             return
         use.holders.add(holder)
         holder.admit(use, _caller(token, first))
@@ -189,19 +223,25 @@ class Tokens:
                 use.until_s = max(use.until_s, until_s)
 
     def _end_lapsed(self) -> None:
-        """End the connections whose confirmation is over, now and when the next one is."""
+        """Suspend the connections whose confirmation is over, and end them later."""
         now_s = self._now_s()
-        for number in [number for number, use in self._uses.items() if use.until_s <= now_s]:
-            self.unconfirmed_total += self._end(number, unconfirmed())
+        for number, use in list(self._uses.items()):
+            if use.until_s + SUSPENDED_S <= now_s:
+                self.unconfirmed_total += self._end(number, unconfirmed())
+            elif use.suspended_s != use.until_s <= now_s:
+                use.suspended_s = use.until_s
+                for holder in list(use.holders):
+                    holder.suspend(unconfirmed())
         if self._lapsing is not None:
             self._lapsing.cancel()
         if self._uses:
-            left_s = min(use.until_s for use in self._uses.values()) - now_s
+            ends_s = (use.until_s for use in self._uses.values())
+            left_s = min(one - now_s if one > now_s else CONFIRM_S for one in ends_s)
             self._lapsing = asyncio.get_running_loop().call_later(left_s, self._end_lapsed)
 
     def _end(self, number: int, error: NokvError) -> int:
         """End the connections of a token, and return their number."""
-        use = self._uses.pop(number)
+        use = self._forget(number)
         holders, use.holders, use.until_s = use.holders, set(), 0.0
         for holder in holders:
             holder.dismiss(error)

@@ -18,6 +18,7 @@ from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import OPERATOR_READS
 from nokv.types.values import Caller
 from nokv.wire import rpc
+from nokv.wire.clients import ListClients
 from nokv.wire.codec import command_codec
 
 
@@ -46,6 +47,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.OpenStore: Sender.TOKEN,  # only the signer answers these four, and only for tokens
     rpc.GetObject: Sender.TOKEN,
     rpc.GetForeign: Sender.TOKEN,
+    rpc.SignReads: Sender.TOKEN,
     rpc.PutObject: Sender.TOKEN,
     rpc.MakeDigest: Sender.CLIENT,
     rpc.AddMember: Sender.OPERATOR,
@@ -56,6 +58,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.ReadBackup: Sender.OPERATOR,
     rpc.CloseBackup: Sender.OPERATOR,
     rpc.RunGc: Sender.OPERATOR,
+    ListClients: Sender.OPERATOR,
     rpc.ReportGc: Sender.WORKER,
     rpc.ReportStore: Sender.WORKER,
     rpc.ReportStream: Sender.WORKER,

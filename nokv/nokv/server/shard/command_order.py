@@ -27,13 +27,15 @@ _TOGETHER: Final = frozenset({Mkdir, Publish})
 class Turn:
     """A command without an outcome. Its paths are hashes, which include the session."""
 
-    __slots__ = ("above", "followers", "kind", "paths", "seq")
+    __slots__ = ("above", "followers", "holds", "kind", "paths", "seq")
 
     def __init__(self, command: Command) -> None:
         self.seq: Final = command.seq
         self.kind: Final = type(command.op)
         self.followers: Final[list[Callable[..., None]]] = []
         """Functions that receive `is_applied`."""
+        self.holds = 0
+        """How often a delegation has held it back."""
         self.paths: Final[set[int]] = set()
         self.above: Final[set[int]] = set()
         """The directories on the way to the paths."""

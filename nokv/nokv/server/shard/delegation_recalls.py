@@ -11,17 +11,17 @@ ends when it returns the delegation, or when its session ends.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from nokv.errors import Delegated, Forbidden, NotLeader, NotReady, Overloaded
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.shard.lock_waits import Caller
 from nokv.state.machine import StateMachine
-from nokv.state.store.delegations import Recall
+from nokv.state.store.delegations import EVERYTHING, Blocked, Recall
 from nokv.types.commands import Op
 from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
-from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.values import Caller as User
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
@@ -36,6 +36,7 @@ HOLDERS_MAX: Final = 65_536
 
 
 _ROOT: Final = User()
+_K = TypeVar("_K")
 
 REPORTED_MAX: Final = 4096
 """Directories in one answer. A holder that has missed more drops all its memory."""
@@ -50,9 +51,15 @@ class _Lease:
     """Of the last poll."""
     cursor: int
     until_s: float
-    parked: Caller | None = None
     user: User = _ROOT
     """The caller of the holder's token, or root."""
+
+
+def _count_down(counts: Counter[_K], keys: Iterable[_K]) -> None:
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
 
 
 class Recalls:
@@ -62,7 +69,7 @@ class Recalls:
         machine: has the delegations.
         end: proposes the command unless one is in flight, and calls the function after it.
         now_s: the monotonic clock.
-        clients_max: how many clients of one token may hold delegations.
+        limits_of: returns how many clients of one token may hold delegations.
     """
 
     def __init__(
@@ -70,23 +77,30 @@ class Recalls:
         machine: StateMachine,
         end: Callable[[EndRecalls, Callable[[], None]], None],
         now_s: Callable[[], float],
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
-        self.clients_max = clients_max
+        self.limits_of = limits_of
         self._machine = machine
         self._end = end
         self._now_s = now_s
         self._blind_until_s: float | None = None
         """When all leases of earlier leaders are over. None: this node does not lead."""
-        self._leases: dict[int, _Lease] = {}
+        self._leases: OrderedDict[int, _Lease] = OrderedDict()
+        """By holder, in the order in which they expire."""
+        self._parked: OrderedDict[int, Caller] = OrderedDict()
+        """The polls without an answer, in the same order."""
         self._of_token: Counter[int] = Counter()
-        """Token -> its leases at the last tick, and the new ones since."""
-        self._open: dict[int, tuple[float, set[int]]] = {}
+        """Token -> the number of its leases."""
+        self._open: dict[int, tuple[float, list[int]]] = {}
         """Version of a recall -> when it ends at the latest, and the holders that it waits for."""
-        self._held: dict[Callable[[], None], frozenset[int]] = {}
+        self._held: dict[Callable[[], None], Blocked] = {}
         """The function that proposes a command again -> the recalls that the command waits for."""
         self._fenced: dict[Callable[[], None], tuple[int, int]] = {}
         """The same -> view and token of the write delegation that the command waits for."""
+        self._writers: set[tuple[int, int]] = set()
+        """At least the values of `_fenced`."""
+        self._claims: Counter[Place | bytes] = Counter()
+        """Those of all commands in `_held`."""
         self._quiet: OrderedDict[Place, float] = OrderedDict()
         """Recalled directories, and until when they are not delegated again."""
         self.polls_total = 0
@@ -122,13 +136,11 @@ class Recalls:
     def step_down(self) -> None:
         """Fail all polls, and let the held commands find out that this node does not lead."""
         self._blind_until_s = None
-        leases, self._leases, held, self._held = self._leases, {}, self._held, {}
-        self._open.clear()
-        for lease in leases.values():
-            if lease.parked is not None:
-                lease.parked.fail(NotLeader("the leader is changing"))
-        for again in held:
-            again()
+        for table in (self._leases, self._of_token, self._open):
+            table.clear()
+        while self._parked:
+            self._parked.popitem()[1].fail(NotLeader("the leader is changing"))
+        self._release_held()
         self._release_fenced()
 
     # ------------------------------------------------------------ commands
@@ -141,25 +153,35 @@ class Recalls:
         """
         if not isinstance(op, Delegate):
             self._release_fenced()  # the last holder may be back before the end of the entry
-        elif self._held or (op.view, op.inode) in self._quiet:
-            raise Delegated("others are changing directories, so this one is not delegated now")
+        elif (place := (op.view, op.inode)) in self._quiet or self._is_claimed(place):
+            raise Delegated("others may be changing this directory, so it is not delegated now")
 
-    def hold(self, version: int, again: Callable[[], None]) -> None:
+    def _is_claimed(self, place: Place) -> bool:
+        claims = self._machine.claims_of(place) if self._claims else ()
+        return claims is None or any(one in self._claims for one in claims)
+
+    def hold(self, version: int, again: Callable[[], None], *, is_repeated: bool = False) -> None:
         """Call `again` when the recalls have ended that held back the command of this version.
 
-        Also call it when this node does not lead.
+        Also call it when this node does not lead. A command that was held before claims
+        everything, because its paths may lead elsewhere at each attempt.
         """
         self.held_total += 1
         delegations = self._machine.delegations
         writer = delegations.blocked_by_writer.get(version)
+        blocked = delegations.blocked.get(version, Blocked())
         if writer is not None and self._is_fenced(writer):
             self._fenced[again] = writer
+            self._writers.add(writer)
+        elif self._waits(blocked):
+            self._held[again] = blocked._replace(claims=EVERYTHING) if is_repeated else blocked
+            self._claims.update(self._held[again].claims)
         else:
-            self._wait(delegations.blocked.get(version, frozenset()), again)
+            again()
 
     def forget(self, again: Callable[[], None]) -> None:
         """Drop a command that `hold` was called for."""
-        self._held.pop(again, None)
+        _count_down(self._claims, self._held.pop(again, Blocked()).claims)
         self._fenced.pop(again, None)
 
     def _is_fenced(self, writer: tuple[int, int]) -> bool:
@@ -167,18 +189,23 @@ class Recalls:
 
     def _release_fenced(self) -> None:
         """Propose the commands whose write delegations have ended, in their order."""
-        ended = {one for one in set(self._fenced.values()) if not self._is_fenced(one)}
+        ended = {one for one in self._writers if not self._is_fenced(one)}
         if ended:
+            self._writers -= ended
             fenced = self._fenced
             self._fenced = {again: one for again, one in fenced.items() if one not in ended}
             for again, writer in fenced.items():
                 if writer in ended:
                     again()
 
-    def _wait(self, versions: frozenset[int], again: Callable[[], None]) -> None:
-        if self.leads and any(version in self._machine.delegations.recalls for version in versions):
-            self._held[again] = versions
-        else:
+    def _waits(self, blocked: Blocked) -> bool:
+        recalls = self._machine.delegations.recalls
+        return self.leads and any(version in recalls for version in blocked.recalls)
+
+    def _release_held(self) -> None:
+        """Propose the commands whose recalls have ended, in their order."""
+        for again in [again for again, one in self._held.items() if not self._waits(one)]:
+            self.forget(again)
             again()
 
     # ------------------------------------------------------------ polls
@@ -195,23 +222,22 @@ class Recalls:
             call.fail(NotLeader("this node does not lead"))
         elif old is not None and old.user.token != token:
             call.fail(Forbidden("another client has this number as a holder of delegations"))
-        elif old is None and token and self._of_token[token] >= self.clients_max:
-            call.fail(Overloaded(f"{self.clients_max} clients of this token hold delegations"))
+        elif old is None and token and self._of_token[token] >= self.limits_of(user).clients:
+            call.fail(Overloaded(f"{self._of_token[token]} clients of this token hold delegations"))
         elif old is not None and poll.number < old.number:
             call.fail(NotReady("a later poll of this holder arrived first"))
         elif old is None and len(self._leases) >= HOLDERS_MAX:
             call.fail(Overloaded(f"{HOLDERS_MAX} clients hold delegations"))
         else:
             if old is not None:
-                self._answer(poll.holder, old)
-            elif token:
-                self._of_token[token] += 1
-            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, call, user)
-            self._leases[poll.holder] = lease
+                self._end_lease(poll.holder)
+            self._of_token[token] += 1
+            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, user)
+            self._leases[poll.holder], self._parked[poll.holder] = lease, call
             if not poll.waits or self._news(poll.holder, lease) != ():
-                self._answer(poll.holder, lease)
+                self._answer(poll.holder)
             if poll.is_last:
-                del self._leases[poll.holder]
+                self._end_lease(poll.holder)
             self._end_finished()
 
     def _news(self, holder: int, lease: _Lease) -> tuple[Place, ...] | None:
@@ -224,10 +250,14 @@ class Recalls:
             return None  # it must not learn of such a one, but may have cached it while it could
         return None if places is None or len(places) > REPORTED_MAX else tuple(places)
 
-    def _answer(self, holder: int, lease: _Lease) -> None:
-        call, lease.parked = lease.parked, None
-        if call is not None:
-            call.answer(RecallsReply(self._machine.version, self._news(holder, lease)))
+    def _answer(self, holder: int) -> None:
+        if (call := self._parked.pop(holder, None)) is not None:
+            news = self._news(holder, self._leases[holder])
+            call.answer(RecallsReply(self._machine.version, news))
+
+    def _end_lease(self, holder: int) -> None:
+        self._answer(holder)
+        _count_down(self._of_token, [self._leases.pop(holder).user.token])
 
     # ------------------------------------------------------------ recalls
 
@@ -238,17 +268,16 @@ class Recalls:
         recalls = self._machine.delegations.recalls
         if self.leads and recalls.keys() != self._open.keys():
             self._open = {v: self._open.get(v) or self._begin(one) for v, one in recalls.items()}
-            held, self._held = self._held, {}
-            for again, versions in held.items():
-                self._wait(versions, again)
+            self._release_held()
             self._end_finished()
 
-    def _begin(self, recall: Recall) -> tuple[float, set[int]]:
+    def _begin(self, recall: Recall) -> tuple[float, list[int]]:
         now_s, leases = self._now_s(), self._leases
         self.recalls_total += 1
-        holders = set(leases) if recall.holders is None else leases.keys() & recall.holders
+        named = leases if recall.holders is None else recall.holders
+        holders = [holder for holder in named if holder in leases]
         for holder in holders:
-            self._answer(holder, leases[holder])
+            self._answer(holder)
         for place in recall.places:
             self._quiet[place] = now_s + QUIET_S
             self._quiet.move_to_end(place)
@@ -261,11 +290,10 @@ class Recalls:
         finished = []
         for version, (until_s, holders) in self._open.items():
             while holders:  # one that has dropped the directories never gets them back
-                holder = holders.pop()
-                lease = self._leases.get(holder)
+                lease = self._leases.get(holders[-1])
                 if lease is not None and lease.cursor < version and now_s < lease.until_s:
-                    holders.add(holder)
                     break
+                holders.pop()
             if not holders or now_s >= until_s:
                 finished.append(version)
         if finished:
@@ -273,15 +301,12 @@ class Recalls:
 
     def tick(self) -> None:
         """Answer the polls that have waited long enough, and forget what has expired."""
-        now_s = self._now_s()
-        for holder, lease in list(self._leases.items()):
-            if now_s >= lease.until_s - GRANTED_S + PARKED_S:
-                self._answer(holder, lease)
-            if now_s >= lease.until_s:
-                del self._leases[holder]
-        if self._of_token:
-            tokens = (lease.user.token for lease in self._leases.values())
-            self._of_token = Counter(filter(None, tokens))
+        now_s, leases, parked = self._now_s(), self._leases, self._parked
+        due_s = now_s + GRANTED_S - PARKED_S
+        while parked and leases[holder := next(iter(parked))].until_s <= due_s:
+            self._answer(holder)
+        while leases and leases[holder := next(iter(leases))].until_s <= now_s:
+            self._end_lease(holder)
         quiet = self._quiet
         while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values())) <= now_s):
             quiet.popitem(last=False)

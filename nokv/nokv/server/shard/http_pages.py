@@ -150,6 +150,7 @@ class NodeView:
             "Connections closed because of malformed data.",
             rpc.hostile_total,
         )
+        out.counter("nokv_rpc_handshakes_total", "TLS handshakes of clients.", rpc.handshakes_total)
         seconds = rpc.seconds
         out.histogram(
             "nokv_rpc_request_seconds",

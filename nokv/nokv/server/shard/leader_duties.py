@@ -108,9 +108,9 @@ class LeaderDuties:
         """
         self._marks: dict[int, Marks] = {}
         """Newest progress of each session that was not proposed yet."""
-        self._progress_due_ns = 0
-        self._trim_due_ns = 0
-        self._leases_due_ns = 0
+        self._last_drop = 0, 0
+        """The number of the next drop, and the version at which that was first seen."""
+        self._progress_due_ns = self._trim_due_ns = self._leases_due_ns = 0
         self._schedules_due_ns = 0
         self._schedules: dict[int, int] = {}
         """The schedules that are due, each with the time of its next attempt."""
@@ -274,7 +274,7 @@ class LeaderDuties:
     # ------------------------------------------------------------ marks
 
     def take_progress(self, marks: Marks) -> None:
-        """Queue a session's progress for replication, if it is new.
+        """Queue a session's progress for replication, if it can protect or free something.
 
         Only applied progress counts; `RenewReply.marks_number` reports its number to the client.
         """
@@ -284,14 +284,18 @@ class LeaderDuties:
         pending = self._marks.get(marks.session)
         if pending is not None and marks.number <= pending.number:
             return
-        if (marks.floor, marks.watermark, marks.leases) == (
-            applied.floor,
-            applied.watermark,
-            applied.leases,
-        ):
+        is_same = (marks.watermark, marks.leases) == (applied.watermark, applied.leases)
+        if is_same and applied.floor >= min(marks.floor, self._garbage_version()):
             self._marks.pop(marks.session, None)
             return
         self._marks[marks.session] = marks
+
+    def _garbage_version(self) -> int:
+        """Return a version by which all queued garbage had died. A higher floor frees no more."""
+        counters = self._machine.counters
+        if self._last_drop[0] != counters.next_drop:
+            self._last_drop = counters.next_drop, counters.version
+        return self._last_drop[1] if counters.drops else 0
 
     def _log_progress(self) -> None:
         if not self._marks or "marks" in self._busy:

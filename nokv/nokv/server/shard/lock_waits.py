@@ -8,6 +8,7 @@ time, because the state machine holds the locks.
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Final, Protocol
 
 from nokv.errors import NokvError
@@ -35,7 +36,7 @@ class LockWaits:
 
     def __init__(self) -> None:
         self._parked: dict[int, tuple[Caller, frozenset[int], float]] = {}
-        """Session -> (request, tickets, when to answer with an empty result)."""
+        """Session -> (request, tickets, when to answer with an empty result), oldest first."""
 
     def __len__(self) -> int:
         """Return the number of open requests."""
@@ -55,7 +56,7 @@ class LockWaits:
 
     def tick(self, version: int, now_s: float) -> None:
         """Answer the requests that have waited for POLL_S."""
-        for session in [s for s, (_, _, due_s) in self._parked.items() if due_s <= now_s]:
+        for session in list(takewhile(lambda one: self._parked[one][2] <= now_s, self._parked)):
             self._answer(session, LocksWaited(()), version)
 
     def fail(self, session: int, error: NokvError) -> None:

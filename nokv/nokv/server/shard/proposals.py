@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.fair_share import Share
 from nokv.server.net.rpc import error_reply
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
+from nokv.server.net.turns import Turns
 from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
@@ -20,7 +22,6 @@ from nokv.state.machine import StateMachine
 from nokv.types.commands import Atomic, Command, DelegateWrites
 from nokv.types.delegations import Delegate
 from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
-from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.s3 import Prune, Removal
 from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
@@ -30,6 +31,10 @@ from nokv_replication import Committed, Outcome
 
 PATIENCE_S: Final = 0.1
 """How long the outcomes of a batch wait for its commands that are held back."""
+
+IN_LOG_MAX: Final = 1024
+"""While so many commands have no outcome, further batches wait outside the log. Reads and renewals
+wait for all that is in it. Those of tokens do not count, or they could keep the operator out."""
 
 _GRANTS: Final = (Delegate, DelegateWrites)
 _WAITED: Final = "the command waited for a mount that caches or changes its files"
@@ -58,7 +63,7 @@ class Proposals:
         now_s: the monotonic clock.
         leader_address: returns where clients should go if this node does not lead.
         wait_s: returns how long the answer to an applied command must wait (`WayChanges`).
-        clients_max: how many sessions one token may have.
+        limits_of: returns how many sessions one token may have.
     """
 
     def __init__(
@@ -69,10 +74,10 @@ class Proposals:
         now_s: Callable[[], float],
         leader_address: Callable[[], str],
         wait_s: Callable[[Command], float],
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
         is_watched: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self.clients_max = clients_max
+        self.limits_of = limits_of
         self.machine: Final = machine
         self.recalls = recalls
         self.propose: Final = propose
@@ -82,6 +87,9 @@ class Proposals:
         self.order: Final = Order()
         self.is_watched: Final = is_watched
         """Whether this node serves a watch of an inode with this number."""
+        self.in_log = 0
+        self._queue: Final = Turns(now_s, lambda: self.in_log < IN_LOG_MAX)
+        """The batches of clients without a token."""
         self.grants = 0
         """Requests for a delegation that have no outcome yet."""
         self.stalled: Final[dict[_Batch, float]] = {}
@@ -104,8 +112,18 @@ class Proposals:
         if share is not None:
             share.propose(call, steps)
             return
-        for _ in steps:
-            pass
+
+        def propose_all() -> None:
+            for _ in steps if call.open else ():
+                pass
+
+        self._queue.add(call, propose_all)
+
+    def leave_log(self) -> None:
+        """Note that a command has its outcome."""
+        if self.in_log == IN_LOG_MAX:
+            asyncio.get_running_loop().call_soon(self._queue.resume)
+        self.in_log -= 1
 
     def _steps(
         self,
@@ -124,7 +142,8 @@ class Proposals:
                 if caller is None:
                     check_stated(command.caller)
                 else:
-                    limit = self.clients_max if self.machine.format >= TOKEN_CLIENTS_FORMAT else 0
+                    has_limit = self.machine.format >= TOKEN_CLIENTS_FORMAT
+                    limit = self.limits_of(caller).clients if has_limit else 0
                     command, payload = as_token(command, caller, limit)
                 check(command)
                 if is_grant := type(command.op) in _GRANTS:
@@ -165,6 +184,7 @@ class Proposals:
         One of those may be what lets a holder return its delegation. The client sends the refused
         commands again.
         """
+        self._queue.forget_oldest(lambda call: not call.open)
         before_s = self.now_s() - PATIENCE_S
         for batch, since_s in list(self.stalled.items()):
             if not batch.call.open or (batch.has_outcomes and since_s <= before_s):
@@ -210,7 +230,9 @@ class _Batch:
         cost_s = 0.0 if share is None else share.begin(type(command.op), len(payload))
 
         def done(outcome: Outcome) -> None:
-            if share is not None:
+            if share is None:
+                proposals.leave_log()
+            else:
                 share.end(cost_s)
             if not isinstance(outcome, Committed):
                 self.refuse(position, proposal_error(outcome))
@@ -219,6 +241,7 @@ class _Batch:
                     self._waits[position] = wait_s
                 self._settle(position, WireOutcome(proposals.machine.first_answer(outcome.result)))
 
+        proposals.in_log += share is None
         proposals.propose(payload, done)
 
     # ------------------------------------------------------------ while there are delegations
@@ -254,7 +277,9 @@ class _Batch:
             return False
         result = result_codec.decode(outcome.result)
         if result.code == Delegated.code:
-            recalls.hold(result.version, self._wait(position, self._again, command, payload))
+            turn, again = self._turns[position], self._wait(position, self._again, command, payload)
+            turn.holds += 1
+            recalls.hold(result.version, again, is_repeated=turn.holds > 1)
         return result.code == Delegated.code
 
     def _again(self, position: int, command: Command, payload: bytes) -> None:

@@ -22,6 +22,7 @@ from nokv.errors import (
     NotLeader,
     NotReady,
     NotSupported,
+    Overloaded,
     SessionExpired,
     TooLarge,
     UnknownSession,
@@ -30,8 +31,11 @@ from nokv.errors import (
 from nokv.kv.errors import StoreFailed
 from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
+from nokv.server.net.clients import Clients
 from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
+from nokv.server.net.turns import Turns
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.delegation_recalls import Recalls
@@ -48,6 +52,9 @@ from nokv.server.shard.route_changes import WayChanges
 from nokv.server.shard.session_expiry import SessionAges
 from nokv.server.shard.streaming import Streaming
 from nokv.server.shard.watches.streams import Watches
+from nokv.types.certificates import (
+    RevokeCertificate,
+)
 from nokv.types.commands import (
     INTERNAL_OPS,
     OPERATOR_OPS,
@@ -57,15 +64,17 @@ from nokv.types.commands import (
     is_shrinking,
 )
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
-from nokv.types.limits import BATCH_MAX, LEASES_MAX, SESSIONS_PER_TOKEN_MAX, UINT63_MAX
+from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
 from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
+from nokv.wire.clients import ListClients
 from nokv.wire.codec import decode_command
 from nokv.wire.rpc import (
     PROTOCOL,
+    RENEWAL_WAIT_S,
     CloseBackup,
     Consistency,
     GetForeign,
@@ -96,6 +105,7 @@ from nokv.wire.rpc import (
     ResultsReply,
     Role,
     RunGc,
+    SignReads,
     Status,
     StatusReply,
     StreamUpkeep,
@@ -111,6 +121,14 @@ _Confirmed = Query | Renew | OpenWatch | PollRecalls | GetStream | OpenImage
 
 NO_SPACE: Final = "no space: it stores nothing while less than half of its reserve is free"
 """Begins the reason why a node with a full disk is not ready."""
+
+RENEWALS_TOGETHER: Final = 32
+"""With more sessions than this, up to so many renewals wait for each other."""
+
+QUEUED_S_MIN: Final = 2.0
+QUEUED_SHARE: Final = 0.4
+"""A request is refused after it has waited so long for its turn, and this share of its time.
+Otherwise a long queue would deliver only answers that come too late."""
 
 AGENT_CHARACTERS_MAX: Final = 255
 _NOTHING_OVER: Final = LocksWaited(())
@@ -191,7 +209,7 @@ class Service:
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
         shard: int = 0,
-        clients_max: int = SESSIONS_PER_TOKEN_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
         self._shard = shard
         self._sealer = Sealer(identity.cluster.worker_token)
@@ -214,7 +232,7 @@ class Service:
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.freshness = Freshness(now_s)
-        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s, clients_max)
+        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s, limits_of)
         self.proposals: Final = Proposals(
             port.machine,
             self.recalls,
@@ -222,10 +240,11 @@ class Service:
             now_s,
             self.leader_address,
             self._wait_s,
-            clients_max,
+            limits_of,
             watches.has_root,
         )
-        self.shares: Final = Shares(now_s, _later, lambda: port.between_entries)
+        self.shares: Final = Shares(now_s, _later, lambda: port.between_entries, limits_of)
+        self.clients: Final = Clients(now_s)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -237,6 +256,11 @@ class Service:
         """Returns why clients should not use this node; empty if they may."""
         self._reads: list[tuple[Call, _Confirmed]] = []
         """Reads that arrived since the last ReadIndex and will share the next one."""
+        self._renewals: list[tuple[Call, _Confirmed]] = []
+        """Those that wait for other requests to share a ReadIndex with."""
+        self.read_turns: Final = Turns(now_s, lambda: port.between_entries)
+        """The confirmed reads of clients without a token."""
+        self._told: object = None
         self._checkpoint_calls: list[Call] = []
         """Requests at the leader that wait for the checkpoint in flight."""
         self.is_closing = False
@@ -274,9 +298,18 @@ class Service:
                     " --config instead, unset NOKV_CLUSTER"
                 )
                 raise Forbidden(message, hint=hint)
+        return self._greeting()
+
+    def news(self) -> HelloReply | None:
+        """Return the answer to a hello, once after each change of members, format or shards."""
+        told = self._told
+        self._told = self._group.members, self._machine.format, self.is_sharded
+        return None if told == self._told else self._greeting()
+
+    def _greeting(self) -> HelloReply:
         return HelloReply(
             PROTOCOL,
-            cluster.cluster,
+            self._identity.cluster.cluster,
             node_of(self._identity.node),
             self.leader_address(),
             tuple(NodeAddress(n, a) for n, a in self._membership.addresses().items()),
@@ -318,6 +351,8 @@ class Service:
             self._reads.append((call, body))
         elif isinstance(body, Status):
             call.answer(self.status() if caller is None else public_status(self.status()))
+        elif isinstance(body, ListClients):
+            call.answer(self.clients.page(body, call.connection))
         elif isinstance(body, MakeDigest):
             self._make_digest(call, body)
         elif isinstance(body, OpenBackup | ReadBackup | CloseBackup):
@@ -336,7 +371,7 @@ class Service:
             if leads and not self._duties.active:
                 raise NotReady("this node was just elected and is not ready to lead yet")
             self._membership.handle(call, body, leads=leads, leader=self.leader_address())
-        elif isinstance(body, OpenStore | GetObject | GetForeign | PutObject):
+        elif isinstance(body, OpenStore | GetObject | GetForeign | SignReads | PutObject):
             raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
@@ -432,7 +467,7 @@ class Service:
         if self.is_closing:
             raise NotReady("this node is stopping")
         self.commands_total += len(commands)
-        check, caller = partial(self._check, call), call.connection.caller
+        check, caller = partial(self._check, call, self._now_s()), call.connection.caller
         self.proposals.submit(call, commands, check, caller, self._share(call))
 
     def _share(self, call: Call) -> Share | None:
@@ -444,18 +479,35 @@ class Service:
         return None
 
     def _in_turn(self, serve: Callable[[Call, R], None], call: Call, request: R) -> None:
-        """Answer from the state, now or when the token's share allows. A newer state is as good."""
-        if (share := self._share(call)) is None:
+        """Answer from the state, now or in a later turn. A newer state is as good."""
+        if call.role == Role.WORKER:
             serve(call, request)
+            return
+        queued_s = self._now_s()
+
+        def in_time() -> None:
+            if self._is_late(call, queued_s):
+                call.fail(Overloaded("this node has more reads than it can answer"))
+            elif call.open:
+                serve(call, request)
+
+        if (share := self._share(call)) is None:
+            self.read_turns.add(call, in_time)
         else:
-            share.read(call, partial(serve, call, request))
+            share.read(call, in_time)
+
+    def _is_late(self, call: Call, queued_s: float) -> bool:
+        waited_s = self._now_s() - queued_s
+        return waited_s > QUEUED_S_MIN and waited_s > QUEUED_SHARE * (call.deadline_s - queued_s)
 
     def _wait_s(self, command: Command) -> float:
         """Return how long the answer to an applied command must wait."""
         return self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
 
-    def _check(self, call: Call, command: Command) -> None:
+    def _check(self, call: Call, queued_s: float, command: Command) -> None:
         """Raise an error if the command must not be replicated."""
+        if self._is_late(call, queued_s):
+            raise Overloaded("the leader has more commands than it can apply")
         op = command.op
         in_force = self._machine.counters.format
         if in_force < STATE_FORMAT and (needed := needed_format(command)) > in_force:
@@ -474,6 +526,8 @@ class Service:
                 raise Forbidden("only a session's own client or the cluster may end it")
         if call.role == Role.CLIENT and type(op) in OPERATOR_OPS:
             raise for_operators(type(op).__name__)
+        if isinstance(op, RevokeCertificate):
+            self.clients.check_other(call.connection, (op.name, op.serial))
         if isinstance(op, AfterCopy):
             # A token must not shift the timestamps of other users.
             ahead_ns = CLOCKS_APART_NS if call.connection.caller is None else 10**9
@@ -510,9 +564,14 @@ class Service:
 
     def end_of_batch(self) -> None:
         """Request one ReadIndex for all reads that arrived together."""
-        if not self._reads:
+        if self._reads or len(self._renewals) >= RENEWALS_TOGETHER:
+            self.confirm_waiting()
+
+    def confirm_waiting(self) -> None:
+        """Request a ReadIndex, if any read or renewal waits for one."""
+        reads, self._renewals, self._reads = self._renewals + self._reads, [], []
+        if not reads:
             return
-        reads, self._reads = self._reads, []
         asked_s = self._now_s()
         alone = self._membership.is_alone() and self._duties.active
         if alone and self._port.between_entries:
@@ -606,7 +665,11 @@ class Service:
         if not self._duties.active:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
-        self._reads.append((call, body))
+        may_wait = (
+            self._ages.live > RENEWALS_TOGETHER
+            and call.deadline_s - call.arrived_s > 4 * RENEWAL_WAIT_S
+        )
+        (self._renewals if may_wait else self._reads).append((call, body))
 
     def _renewed(self, call: Call, marks: Marks) -> None:
         """Answer a renewal after leadership was confirmed and everything committed was applied."""

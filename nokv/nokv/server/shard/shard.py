@@ -44,6 +44,7 @@ from nokv.server.datadir import (
 )
 from nokv.server.net.handoff import HandoffReceiver, HandoffSender, Port, report
 from nokv.server.net.own_node import OwnNode
+from nokv.server.net.revoked_file import RevokedFile
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.backups import BackupImages
@@ -65,6 +66,7 @@ from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import LockOutcome
 from nokv.types.shards import NODE_MAX, node_of
 from nokv.wire.address import format_address, parse_address
+from nokv.wire.rpc import RENEWAL_WAIT_S, SIGNER
 from nokv_replication import (
     ConfigurationError,
     Group,
@@ -79,8 +81,8 @@ from nokv_replication.storage.disk import OsDisk
 
 log = logging.getLogger("nokv.shard")
 
-HOUSEKEEPING_S: Final = 1.0
-"""How often free space, freshness and stale LMDB readers are checked."""
+HOUSEKEEPING_S: Final = RENEWAL_WAIT_S
+"""How often free space, freshness and stale LMDB readers are checked, and renewals answered."""
 
 LOCK_WAIT_S: Final = 10.0
 """How long a further shard waits for the end of an earlier process."""
@@ -206,6 +208,7 @@ class Shard:
         """
         self.role = Role.FOLLOWER
         self.stopping = False
+        self.tokens: Final = self._make_tokens()
         self.service: Final = self._make_service()
         self.driver: Final = Driver(self.group, self.network)
         self.rpc: Final = self._make_rpc()
@@ -244,27 +247,44 @@ class Shard:
         )
         sender.password_bytes = len(self.network.password)
         self.network.pass_on = sender.pass_peer_on
-        self.rpc.pass_on = sender.pass_client_on
+
+        def pass_on(shard: int, fd: int, first: bytes) -> bool:
+            self.service.clients.has_signer |= shard == SIGNER
+            return sender.pass_client_on(shard, fd, first)
+
+        self.rpc.pass_on = pass_on
         self.rpc.refusal = partial(refusal, data_dir)
 
-    def _make_rpc(self) -> RpcServer:
+    def _make_tokens(self) -> Tokens:
         config, shard = self.config, self.number
         self._own_node = OwnNode(
             config.rpc.listen, self.identity, lambda: self.tls and self.tls.client, "nokv shard"
         )
         ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
-        self.tokens = Tokens(ask, self.now_s, config.auth.clients_max)
+        return Tokens(ask, self.now_s, config.auth.clients_max)
+
+    def _make_rpc(self) -> RpcServer:
+        config, shard = self.config, self.number
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.shares = self.port.shares = self.watches.shares = self.service.shares
+        server.clients = self.service.clients
+        self._revoked = RevokedFile(Path(config.data_dir), server.clients)
+        self._follow_revocations()
         server.requires_auth = config.auth.required
         return server
+
+    def _follow_revocations(self) -> None:
+        if not self.number:
+            self._revoked.follow(self.port.machine.revocations)
 
     def _make_service(self) -> Service:
         machine = self.port.machine
         ages = SessionAges(machine.live_sessions())
         self.digests = Digests(self.port, self._channel_end, self.now_s)
         self.backups = BackupImages(self.kv, node_of(self.identity.node), self.now_s)
-        self.watches = Watches(machine, lambda: self.port.between_entries)
+        self.watches = Watches(
+            machine, lambda: self.port.between_entries, limits_of=self.tokens.limits_of
+        )
         self.duties = LeaderDuties(
             machine=machine,
             ages=ages,
@@ -293,7 +313,7 @@ class Shard:
             watches=self.watches,
             gc=GcRequests(self.config.worker.grace_ms * 1_000_000, self.now_s),
             shard=self.number,
-            clients_max=self.config.auth.clients_max,
+            limits_of=self.tokens.limits_of,
             build=build_version(),
             now_s=self.now_s,
             wall_ns=self._clock.wall_ns,
@@ -320,6 +340,7 @@ class Shard:
         Raises OSError if an address is taken.
         """
         await self.driver.start()
+        self._revoked.watch()
         address = self.config.rpc.listen
         if self.number:
             self._open_handoff_receiver()
@@ -398,10 +419,13 @@ class Shard:
         if self.config.worker.enabled and not self.service.gc.gone:
             await self.service.streaming.finish()
         self.service.streaming.wake()
+        self._announce()
+        self.service.confirm_waiting()
         await self.rpc.stop(self.config.timing.stop_ms / 1000)
 
     async def close(self) -> None:
         """Commit the state and close the data directory."""
+        self._revoked.close()
         for timer in self._timers:
             timer.cancel()
         if self._handoff is not None:
@@ -491,17 +515,21 @@ class Shard:
         self.backups.close_all()
         self.service.streaming.images.close_all()
         self.digests.state_replaced()
+        self._follow_revocations()
         self.watches.state_replaced()
+        self._loop.call_soon(self.service.read_turns.resume)
         position = machine.applied()
         fields = {"index": position.index, "term": position.term, "version": machine.version}
         log.info("a state image is installed", extra={"fields": fields})
 
     def applied(self) -> None:
         """Wake watches, holders of recalled directories and waiting reads after each entry."""
+        self._follow_revocations()
         self.watches.applied()
         self.service.streaming.applied()
         self.service.recalls.applied()
         self.service.shares.read_now()
+        self.service.read_turns.resume()
 
     # ------------------------------------------------------------ timers
 
@@ -518,6 +546,7 @@ class Shard:
         self._later(TICK_MS / 1000, self._tick)
         if self.role == Role.LEADER and not self.duties.active:
             self._confirm_leadership(self.group.status().term)
+        self._announce()
         self.digests.tick()
         self.backups.tick()
         self.service.streaming.tick()
@@ -533,6 +562,10 @@ class Shard:
         graced = machine.counters.drops > 0 or machine.counters.sessions > 0
         waiting = self.duties.waits_for_time or graced or machine.has_backups()
         self.group.set_waiting(self.duties.active and waiting and not self.space.exhausted)
+
+    def _announce(self) -> None:
+        if (news := self.service.news()) is not None:
+            self.rpc.announce(news)
 
     def _keep_house(self) -> None:
         """Measure free space, confirm freshness and release stale LMDB readers."""
@@ -557,6 +590,7 @@ class Shard:
                     self._report()
 
         self.group.read_index(confirmed)
+        self.service.confirm_waiting()
         self._keep_tls(status)
         self._rounds += 1
         if not self._rounds % _READER_CHECK_ROUNDS:

@@ -28,6 +28,7 @@ from nokv.server.config import NodeConfig
 from nokv.server.datadir import SIGNER_FOLDER, NodeFile, read_identity
 from nokv.server.net.handoff import HandoffReceiver, Port
 from nokv.server.net.own_node import OwnNode
+from nokv.server.net.revoked_file import RevokedFile
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
 from nokv.server.process import ProcessSpec, die_with_parent
@@ -55,6 +56,9 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     tokens = Tokens(node.tokens, time.monotonic, config.auth.clients_max)
     service = SignerService(config, identity, store, node)
     server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens)
+    server.clients = service.clients
+    revoked = RevokedFile(Path(config.data_dir), server.clients)
+    revoked.watch()
     taking: set[asyncio.Task[None]] = set()
 
     def take(_port: Port, sock: socket.socket, first: bytes) -> None:
@@ -71,6 +75,7 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     receiver.open()
     await stop.wait()
     receiver.close()
+    revoked.close()
     await server.stop(STOP_S)
     await node.close()
     await store.close()

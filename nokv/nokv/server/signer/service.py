@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -26,15 +27,17 @@ from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.read_tickets import Sealer, covered
 from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.net.clients import Clients
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import Call
 from nokv.server.signer.sources import SignerSources
 from nokv.server.signer.store import SignerStore
 from nokv.server.signer.uploads import Uploads
-from nokv.types.limits import BLOCK_BYTES, SUM_BYTES, TICKETS_MAX, UINT63_MAX
+from nokv.types.limits import BLOCK_BYTES, SIGNED_READS_MAX, SUM_BYTES, TICKETS_MAX, UINT63_MAX
 from nokv.types.reads import SessionsReply
 from nokv.types.shards import SHARDS_MAX, node_of
 from nokv.types.tokens import NamedReply
+from nokv.wire.clients import ListClients
 from nokv.wire.rpc import (
     PROTOCOL,
     GetForeign,
@@ -46,6 +49,8 @@ from nokv.wire.rpc import (
     PutObject,
     RequestBody,
     Role,
+    SignedReads,
+    SignReads,
     StoreReply,
 )
 from nokv.wire.secret import is_scoped
@@ -55,20 +60,23 @@ log = logging.getLogger("nokv.signer")
 PROXIED_BYTES_MAX: Final = 256 * MIB
 """Bytes that are being fetched for clients, or wait to be sent to them."""
 PROXIED_BYTES_PER_TOKEN_MAX: Final = 32 * MIB
+SIGNING_PER_TOKEN_MAX: Final = 16 * SIGNED_READS_MAX
+"""Reads in batches that are being signed for a token, or wait to be sent. Further batches queue."""
 SWEEP_S: Final = 0.1
 """How often the work for requests that have ended is cancelled."""
 DRAIN_S: Final = 0.002
 """How often a connection with a full send buffer is checked."""
 
-_Request: TypeAlias = OpenStore | GetObject | GetForeign | PutObject
+_Request: TypeAlias = OpenStore | GetObject | GetForeign | SignReads | PutObject
 
 
 class SignerService:
-    """The `Handler` of the signer's connections. Only tokens are admitted."""
+    """The `Handler` of the signer's connections. It serves tokens, and lists them to operators."""
 
     def __init__(
         self, config: NodeConfig, identity: NodeFile, store: SignerStore, node: OwnNode
     ) -> None:
+        self.clients: Final = Clients(time.monotonic)
         self._identity = identity
         self._volume = identity.cluster.volume.volume
         self._store = store
@@ -84,6 +92,7 @@ class SignerService:
         )
         self._budget = ByteBudget(PROXIED_BYTES_MAX)
         self._budgets: WeakValueDictionary[int, ByteBudget] = WeakValueDictionary()
+        self._signing: WeakValueDictionary[int, ByteBudget] = WeakValueDictionary()
         self._working: dict[Call, asyncio.Task[None]] = {}
         self._sending: set[asyncio.Task[None]] = set()
         """Tasks that have answered, and keep their budget until the client has read enough."""
@@ -94,13 +103,19 @@ class SignerService:
         cluster = self._identity.cluster.cluster
         if hello.protocol != PROTOCOL or hello.cluster not in ("", cluster):
             raise WrongCluster(f"this is cluster {cluster}, with protocol {PROTOCOL}")
-        if hello.role != Role.CLIENT or not is_scoped(hello.token):
+        secret = self._identity.cluster.worker_token.encode()
+        is_operator = hello.role == Role.ADMIN and hmac.compare_digest(hello.token, secret)
+        if not is_operator and (hello.role != Role.CLIENT or not is_scoped(hello.token)):
             raise Forbidden("the signer serves only tokens")
         return HelloReply(PROTOCOL, cluster, node_of(self._identity.node), "", (), None)
 
     def handle(self, call: Call, body: RequestBody) -> None:
         """Begin to answer a request."""
-        assert call.connection.caller is not None, "a connection without a token"
+        if call.connection.caller is None:
+            if not isinstance(body, ListClients):
+                raise Forbidden("the signer serves only tokens")
+            call.answer(self.clients.page(body, call.connection))
+            return
         if not isinstance(body, _Request):
             raise BadRequest(f"the signer does not answer {type(body).__name__}")
         work = self._answer(call, call.connection.caller.token, body)
@@ -127,6 +142,8 @@ class SignerService:
                 await self._get(call, token, body)
             elif isinstance(body, GetForeign):
                 await self._get_foreign(call, token, body)
+            elif isinstance(body, SignReads):
+                await self._sign_reads(call, token, body)
             elif isinstance(body, PutObject):
                 call.answer(await self._put(token, body))
             else:
@@ -144,7 +161,33 @@ class SignerService:
         mark = ObjectReply(*gets.sign("GET", VOLUME_OBJECT, {}))
         return StoreReply(mark, gets.authorities, signs_puts=self._store.puts is not None)
 
-    async def _get(self, call: Call, token: int, body: GetObject) -> None:
+    async def _sign_reads(self, call: Call, token: int, body: SignReads) -> None:
+        tickets = sum(len(one.tickets) for one in body.reads if isinstance(one, GetObject))
+        if not 0 < len(body.reads) <= SIGNED_READS_MAX or tickets > TICKETS_MAX:
+            message = f"a batch has 1 to {SIGNED_READS_MAX} reads, and up to {TICKETS_MAX} tickets"
+            raise InvalidArgument(message)
+        addresses = []
+        own = self._signing.setdefault(token, ByteBudget(SIGNING_PER_TOKEN_MAX))
+        async with own.hold(len(body.reads)):
+            for one in body.reads:
+                try:
+                    if isinstance(one, GetObject):
+                        addresses.append(self._address(token, one))
+                    else:
+                        addresses.append(await self._foreign_address(token, one))
+                except NokvError:
+                    addresses.append(None)
+                await asyncio.sleep(0)  # other tokens do not wait for the whole batch
+            call.answer(SignedReads(tuple(addresses)))
+            await self._drain(call)
+
+    def _name(self, body: GetObject) -> str:
+        found = body.object
+        key = found.session, found.upload, found.chunk, found.block, found.piece
+        return format_name(ObjectName(self._volume, body.shard, *key))
+
+    def _address(self, token: int, body: GetObject) -> ObjectReply | None:
+        """Check the tickets of a read. Return its URL, or None if this node must proxy it."""
         found, offset, length = body.object, body.offset, body.length
         if not 0 <= offset < offset + length <= found.length or len(body.tickets) > TICKETS_MAX:
             raise InvalidArgument("the range is outside the object, or has too many tickets")
@@ -152,12 +195,17 @@ class SignerService:
         is_valid = self._sealer.is_valid
         if not runs or not all(is_valid(token, body.shard, found, one) for one in body.tickets):
             raise PermissionDenied("this token has no ticket for the bytes")
-        key = found.session, found.upload, found.chunk, found.block, found.piece
-        name = format_name(ObjectName(self._volume, body.shard, *key))
-        is_covered, store = runs == [(offset, offset + length)], self._store
-        if is_covered and store.gets is not None and not body.is_proxied:
-            call.answer(ObjectReply(*store.gets.get(name, offset, length)))
+        if runs != [(offset, offset + length)] or self._store.gets is None or body.is_proxied:
+            return None
+        return ObjectReply(*self._store.gets.get(self._name(body), offset, length))
+
+    async def _get(self, call: Call, token: int, body: GetObject) -> None:
+        if address := self._address(token, body):
+            call.answer(address)
             return
+        found, offset, length, name = body.object, body.offset, body.length, self._name(body)
+        runs = covered(body.tickets, offset, offset + length)
+        is_covered, store = runs == [(offset, offset + length)], self._store
         async with self._proxying(call, token, length if is_covered else length + 2 * SUM_BYTES):
             if is_covered:
                 call.answer(ObjectReply(data=bytes(await store.get(name, found, offset, length))))
@@ -165,7 +213,8 @@ class SignerService:
                 data = bytes(await store.get_masked(name, found, offset, length, runs))
                 call.answer(ObjectReply(data=data, sums=sums_of(data)))
 
-    async def _get_foreign(self, call: Call, token: int, body: GetForeign) -> None:
+    async def _foreign_address(self, token: int, body: GetForeign) -> ObjectReply | None:
+        """Do the work of `_address` for a foreign object."""
         found, offset, length, (start, n_bytes) = body.object, body.offset, body.length, body.extent
         is_inside = start <= offset and offset + length <= start + n_bytes
         if not (is_inside and self._sealer.covers(token, found, start, n_bytes)):
@@ -174,10 +223,15 @@ class SignerService:
             raise InvalidArgument(f"a read has 1 to {BLOCK_BYTES} bytes")
         own = None if body.is_proxied else self._store.gets
         if own and (address := await self._foreign.address(own, found, offset, length)):
-            call.answer(ObjectReply(*address))
+            return ObjectReply(*address)
+        return None
+
+    async def _get_foreign(self, call: Call, token: int, body: GetForeign) -> None:
+        if address := await self._foreign_address(token, body):
+            call.answer(address)
             return
-        async with self._proxying(call, token, length):
-            data = bytes(await self._foreign.sources.get(found, offset, length))
+        async with self._proxying(call, token, body.length):
+            data = bytes(await self._foreign.sources.get(body.object, body.offset, body.length))
             call.answer(ObjectReply(data=data, sums=sums_of(data)))
 
     @asynccontextmanager

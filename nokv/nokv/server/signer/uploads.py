@@ -8,6 +8,7 @@ from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -27,7 +28,7 @@ STEPS_IN_GRACE: Final = 16
 """Abandoned bytes stop counting in this many steps."""
 
 SESSIONS_MIN: Final = 16
-"""A token's sessions are all read again whenever their number has doubled, from this one on."""
+"""From this number of a token's sessions on, each new one causes two others to be read again."""
 
 COMPARED_MIN: Final = 32
 """While a token has room, so many published uploads share one read of what they have named."""
@@ -54,7 +55,6 @@ class _Account:
     """Those of these uploads that are published, and count only with what was left out."""
     abandoned: deque[tuple[float, int]] = field(default_factory=deque)
     """(when the collector may delete them, bytes), ascending."""
-    sessions_max: int = SESSIONS_MIN
     asked: dict[_Key, tuple[set[int], asyncio.Task[SessionReply | None]]] = field(
         default_factory=dict
     )
@@ -94,12 +94,9 @@ class Uploads:
             self._accounts.popitem(last=False)
         key, cost = (name.shard, name.session), max(length, OBJECT_COST_MIN)
         _check(await self._look(account, key, name.upload), token, name)
-        if not self._has_room(account, cost) or len(account.sessions) > account.sessions_max:
-            account.sessions_max = 2 * len(account.sessions)
-            for other in list(account.sessions):
-                with suppress(NokvError):
-                    await self._look(account, other, _ALL)
-            account.sessions_max = max(SESSIONS_MIN, 2 * len(account.sessions))
+        grows = key not in account.sessions and len(account.sessions) >= SESSIONS_MIN
+        if grows or not self._has_room(account, cost):
+            await self._settle_oldest(account, cost)
             _check(await self._look(account, key, name.upload), token, name)
         if not self._has_room(account, cost):
             message = f"this token has {account.n_bytes} bytes of uploads that are not published"
@@ -111,6 +108,17 @@ class Uploads:
         uploads = account.sessions.setdefault(key, {})
         uploads[name.upload] = uploads.get(name.upload, 0) + cost
         account.n_bytes += cost
+
+    async def _settle_oldest(self, account: _Account, cost: int) -> None:
+        """Read the two sessions whose turn it is, and further ones while there is no room."""
+        sessions, is_full = account.sessions, not self._has_room(account, cost)
+        for done, key in enumerate(list(islice(sessions, None if is_full else 2))):
+            if done >= 2 and self._has_room(account, cost):
+                return
+            if key in sessions:
+                sessions[key] = sessions.pop(key)
+            with suppress(NokvError):
+                await self._look(account, key, _ALL)
 
     def _has_room(self, account: _Account, cost: int) -> bool:
         while account.abandoned and account.abandoned[0][0] <= self._now_s():

@@ -4,7 +4,7 @@ A private copy (`nokv run`) expires with its snapshot, a week after its last use
 workspace expires a week after its token and that token's heirs. If it has only empty directories,
 it expires as soon as no client can use it any more. One with citations never expires.
 The snapshots that the token has made there expire after that week, even if they are held.
-A draft expires with its snapshot too.
+A draft and the manifest of a dataset expire with their snapshots too.
 A listing expires with the directory that was imported from it.
 A multipart upload of the S3 gateway expires a week after its last part.
 """
@@ -21,11 +21,12 @@ from typing import Final, NamedTuple
 from nokv.client import AsyncClient
 from nokv.client.buckets.import_listings import listing_at
 from nokv.client.cluster.calls import ask, change
+from nokv.client.datasets import stored_manifests
 from nokv.client.paths import at, decode_name
 from nokv.client.reserved import DRAFT, snapshot_of
 from nokv.client.tokens import token_pages
 from nokv.client.versions.clones_workspaces import view_pages
-from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
+from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
@@ -40,6 +41,7 @@ RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
 IMPORTER: Final = re.compile(rb"import-\d+")
+MANIFESTS: Final = re.compile(stored_manifests.USE + rb"-\d+")
 UPLOADS: Final = re.compile(rb"s3-\d+")
 UPLOAD_NS: Final = 7 * 86_400 * 10**9
 CITED: Final = re.compile(rb"cite-\d+")
@@ -131,6 +133,9 @@ async def _ended(
         elif user := USER.fullmatch(entry.name):
             async for one in _copies(fs, below, entry, snapshot_of(int(user[1]), "")):
                 yield one
+        elif MANIFESTS.fullmatch(entry.name):
+            async for one in _manifests(fs, below, entry):
+                yield one
         elif IMPORTER.fullmatch(entry.name):
             async for one in _listings(fs, below, entry):
                 yield one
@@ -142,14 +147,35 @@ async def _ended(
                 is_over = not await _has_citations(fs, root)
             if is_over:
                 yield _Found(below, at(path), entry.name)
-            async for runs in _directories(fs, root):
-                if USER.fullmatch(runs.name):
-                    inside = f"{below}/{decode_name(runs.name)}"
-                    async for one in _copies(fs, inside, runs, snapshot_of(label, "")):
-                        yield one
-                elif UPLOADS.fullmatch(runs.name):
-                    async for one in _uploads(fs, f"{below}/{decode_name(runs.name)}", runs):
-                        yield one
+            async for one in _of_token(fs, below, root, label):
+                yield one
+
+
+async def _of_token(fs: AsyncClient, path: str, root: At, label: str) -> AsyncIterator[_Found]:
+    """Yield what has expired in the private workspace of a token."""
+    async for entry in _directories(fs, root):
+        below = f"{path}/{decode_name(entry.name)}"
+        if USER.fullmatch(entry.name):
+            found = _copies(fs, below, entry, snapshot_of(label, ""))
+        elif UPLOADS.fullmatch(entry.name):
+            found = _uploads(fs, below, entry)
+        elif MANIFESTS.fullmatch(entry.name):
+            found = _manifests(fs, below, entry)
+        else:
+            continue
+        async for one in found:
+            yield one
+
+
+async def _manifests(fs: AsyncClient, path: str, manifests: DirEntry) -> AsyncIterator[_Found]:
+    """Yield the manifests in a directory whose snapshot is gone."""
+    parent = At(manifests.view, manifests.inode)
+    async for one in _directories(fs, parent):
+        if named := stored_manifests.NAME.fullmatch(decode_name(one.name)):
+            with suppress(NotFound, InvalidArgument):
+                if (await fs.snapshots.get(named[2])).version == int(named[1]):
+                    continue
+            yield _Found(f"{path}/{named[0]}", parent, one.name)
 
 
 async def _uploads(fs: AsyncClient, path: str, uploads: DirEntry) -> AsyncIterator[_Found]:

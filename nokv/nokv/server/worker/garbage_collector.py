@@ -28,6 +28,7 @@ from nokv.errors import InvalidArgument, ObjectStoreError
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX, ObjectInfo, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, session_prefix
 from nokv.paging import Pages
+from nokv.server.worker.settled_sessions import SettledSessions
 from nokv.state.ops.gc.collect_objects import HOLDS_ONLY
 from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.types.commands import Collected, Op, Swept
@@ -87,6 +88,8 @@ class _Listed(NamedTuple):
     """If not 0, the session has more published uploads beyond this one, which must be requested."""
     cluster_ns: int
     """Cluster time of the session's record."""
+    is_empty: bool
+    """Whether it has never leased an upload, so that it has no objects."""
 
 
 class _Rise(NamedTuple):
@@ -136,6 +139,7 @@ class Collector:
         grace period, if any, and at most RISES_IN_GRACE + 1 later ones."""
         self._swept: dict[int, int] = {}
         """Session -> upload number below which the last round found no objects."""
+        self._settled = SettledSessions()
         self.shared_rows = 0
         """Rows for which it has tried to end holds of shared objects."""
         self.rounds = 0
@@ -268,9 +272,18 @@ class Collector:
         before = self.orphans
         known = {} if anew else self._swept
         self._swept = {}
-        async for listed in self._sessions():
+        if anew:
+            self._settled = SettledSessions()
+        if self._settled.ranges():
+            now_ns = (await self._node.read(ListSessions(0, 1), SessionsReply)).cluster_ns
+            known |= dict.fromkeys(self._settled.take_due(now_ns), UPLOAD_MAX)
+        async for listed in self._sessions(self._settled.ranges()):
             number = listed.session.session
-            self._swept[number] = await self._sweep_session(listed, known.get(number, 0))
+            swept = self._swept[number] = await self._sweep_session(listed, known.get(number, 0))
+            due_ns = listed.session.died_cluster_ns + TOMBSTONE_NS
+            if swept == UPLOAD_MAX and listed.cluster_ns < due_ns:
+                self._settled.add(number, due_ns)
+                self._rises.pop(number, None)
         for forgotten in self._rises.keys() - self._swept.keys():
             del self._rises[forgotten]
         return self.orphans - before
@@ -287,15 +300,20 @@ class Collector:
                 for info in infos:
                     yield Orphan(info, listed.session)
 
-    async def _sessions(self) -> AsyncIterator[_Listed]:
-        async for page in Pages(
-            lambda after: self._node.read(ListSessions(after, SESSIONS_PAGE), SessionsReply),
-            0,
-            lambda page: page.sessions[-1].session,
-        ):
-            for session in page.sessions:
-                above = page.above if session is page.sessions[-1] else 0
-                yield _Listed(session, above, page.cluster_ns)
+    async def _sessions(self, skipped: Sequence[tuple[int, int]] = ()) -> AsyncIterator[_Listed]:
+        for first, last in gaps(skipped, 1, 1 << 64):
+            after, more = first - 1, True
+            while more and after < last:
+                request = ListSessions(after, min(SESSIONS_PAGE, last - after))
+                page = await self._node.read(request, SessionsReply)
+                more = page.more
+                for session in page.sessions:
+                    if (after := session.session) > last:
+                        break
+                    above = page.above if session is page.sessions[-1] else 0
+                    # A session of a backup may have leased uploads later, in the original.
+                    is_empty = session.next_upload == 1 and after >> 32 == page.owner_epoch
+                    yield _Listed(session, above, page.cluster_ns, is_empty)
 
     def _end_of(self, listed: _Listed) -> int:
         """Return the upload number below which all unpublished uploads are old enough to delete.
@@ -305,7 +323,7 @@ class Collector:
         session raises it continually, so earlier watermarks are remembered here. Watermarks never
         decrease.
         """
-        session, _, cluster_ns = listed
+        session, cluster_ns = listed.session, listed.cluster_ns
         rises = self._rises.setdefault(session.session, deque())
         spacing_ns = self._grace_ns // RISES_IN_GRACE
         if not rises or (
@@ -328,7 +346,7 @@ class Collector:
         once before the tombstone is removed. Only a listing without any result proves that nothing
         is left.
         """
-        session, _, cluster_ns = listed
+        session, cluster_ns = listed.session, listed.cluster_ns
         end = self._end_of(listed)
         old = cluster_ns - session.died_cluster_ns >= TOMBSTONE_NS
         forget = end == UPLOAD_MAX and old
@@ -339,7 +357,8 @@ class Collector:
         async for infos in self._listed(session.session, spans):
             found += len(infos)
             await self._delete_orphans(infos)
-        is_checked = not session.token or await self._sweep_unnamed(session.session, end)
+        may_have_named = session.token and not listed.is_empty
+        is_checked = not may_have_named or await self._sweep_unnamed(session.session, end)
         if found or not is_checked:
             return swept
         if forget:
@@ -381,7 +400,9 @@ class Collector:
         Requests the rest of a long list of published uploads when it is needed. A later reply is
         just as valid, because nothing below `end` can be published any more.
         """
-        session, above, _ = listed
+        if listed.is_empty:
+            return
+        session, above = listed.session, listed.above
         ranges = session.consumed
         while True:
             through = min(end, above + 1) if above else end

@@ -1,4 +1,4 @@
-"""Check the records of tokens, the index of their sessions, and the scopes."""
+"""Check the records of tokens, the indexes of sessions, and the scopes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from collections import Counter
 
 from nokv.state.check.merge_invariants import meta_rows
 from nokv.state.ops.gc.collect_objects import counters_of
-from nokv.state.store import keys
+from nokv.state.store import keys, session_index
 from nokv.state.store.records import Session, View, decode_token
 from nokv.state.store.txn import Present
+from nokv.types.formats import SESSION_INDEX_FORMAT
 from nokv.types.tokens import NEVER, id_of
 
 
@@ -18,7 +19,20 @@ def check_tokens(source: Present, views: dict[int, View], sessions: dict[int, Se
     listed = {keys.U64X2.unpack(key) for key, _ in meta_rows(source, keys.TOKEN_SESSION_PREFIX)}
     living = {(one.token, number) for number, one in sessions.items() if one.token and not one.died}
     assert listed == living, f"sessions listed for tokens: {sorted(listed ^ living)[:3]} differ"
+    _check_session_index(source, sessions)
     _check_scopes(source, views)
+
+
+def _check_session_index(source: Present, sessions: dict[int, Session]) -> None:
+    is_indexed = counters_of(source).format >= SESSION_INDEX_FORMAT
+    live = {number: one for number, one in sessions.items() if is_indexed and not one.died}
+    wanted = {key for one in live.items() for key in session_index.keys_of(*one)}
+    prefixes = keys.READING_PREFIX, keys.LEASED_PREFIX
+    found = {prefix + key for prefix in prefixes for key, _ in meta_rows(source, prefix)}
+    assert found == wanted, f"read versions and leases: {sorted(found ^ wanted)[:3]} differ"
+    rows = meta_rows(source, keys.TOKEN_COUNT_PREFIX)
+    counts = Counter(one.token for one in live.values() if one.token)
+    assert {_number(key): _number(row) for key, row in rows} == counts, "counts of sessions"
 
 
 def _check_records(source: Present) -> None:
@@ -30,6 +44,8 @@ def _check_records(source: Present) -> None:
     assert ends == {one for one in timed if one[0] != NEVER}, "the index of the ends of tokens"
     continued = {_number(key) for key, _ in meta_rows(source, keys.TOKEN_HEIRS_PREFIX)}
     assert continued <= tokens.keys(), "a list of heirs has outlived its token"
+    limited = {_number(key) for key, _ in meta_rows(source, keys.TOKEN_LIMITS_PREFIX)}
+    assert limited <= tokens.keys(), "limits have outlived their token"
     names = {key.decode(): _number(row) for key, row in meta_rows(source, keys.TOKEN_NAME_PREFIX)}
     for name, number in names.items():
         assert number in tokens, f"the name {name!r} has outlived its token"

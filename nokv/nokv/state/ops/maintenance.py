@@ -9,11 +9,11 @@ from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted
 from nokv.state.arguments import ID_MAX, PERMISSIONS
 from nokv.state.context import DIRECTORY, JOB_FLAGS, JOB_TRIM, Context, load_dentry
 from nokv.state.effects import CheckpointReached
-from nokv.state.ops.gc.collect_objects import collected
+from nokv.state.ops.gc.collect_objects import collected, live_sessions_of
 from nokv.state.ops.gc.reap import reap
 from nokv.state.ops.names.create import add_entry, count_entries
 from nokv.state.ops.session import load_session
-from nokv.state.store import flag_index, keys
+from nokv.state.store import flag_index, keys, session_index
 from nokv.state.store.families import Family
 from nokv.state.store.records import Inode, View
 from nokv.state.tree.reserved import MODE, NAME
@@ -28,7 +28,13 @@ from nokv.types.commands import (
     TrimEvents,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FLAGS_BELOW_FORMAT, MERGE_FORMAT, SAFE_MERGE_FORMAT, STATE_FORMAT
+from nokv.types.formats import (
+    FLAGS_BELOW_FORMAT,
+    MERGE_FORMAT,
+    SAFE_MERGE_FORMAT,
+    SESSION_INDEX_FORMAT,
+    STATE_FORMAT,
+)
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP
 from nokv.types.results import Checkpointed, Done, Reaped
 from nokv.types.shards import SHARD_BITS, SHARDS_MAX
@@ -165,6 +171,10 @@ def raise_format(ctx: Context, op: RaiseFormat) -> Done:
         ctx.add_job(JOB_FLAGS, ROOT_VIEW, 0)
     if MERGE_FORMAT <= before < SAFE_MERGE_FORMAT <= op.format:
         ctx.counters.first_noted_inode = ctx.counters.next_inode
+    if before < SESSION_INDEX_FORMAT <= op.format:
+        for number, session in live_sessions_of(ctx.txn):
+            session_index.update(ctx.txn, number, None, session)
+            ctx.txn.on_work()
     return Done()
 
 

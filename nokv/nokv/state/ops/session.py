@@ -20,7 +20,7 @@ from nokv.errors import (
 from nokv.state.context import JOB_UNPIN, Context, is_alive, need_inode, root_of
 from nokv.state.effects import SessionDead, SessionLive
 from nokv.state.ops.backup import abandon_of
-from nokv.state.store import keys
+from nokv.state.store import keys, session_index
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Pin, Session, decode_pin, decode_session
@@ -109,16 +109,17 @@ def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     ctx.txn.set_row(Family.SESSION, keys.session(session_id), ctx.txn.encode(session))
     ctx.txn.set_row(Family.SESSION, keys.nonce(op.nonce), keys.pack(session_id))
     ctx.txn.set_row(Family.META, keys.live(session_id), b"")
+    session_index.update(ctx.txn, session_id, None, session)
     ctx.effects.append(SessionLive(session_id, ttl_ns))
     return SessionOpened(session_id, ttl_ns, ctx.version)
 
 
 def _list_by_token(txn: Txn, token: int, session_id: int, limit: int) -> None:
-    """Count a new session for its token. Raises ResultTooLarge."""
-    others = txn.scan(Family.META, keys.token_session(token, 0), keys.token_session(token + 1, 0))
-    if sum(1 for _ in others) >= limit:
+    """List a new session by its token. Raises ResultTooLarge."""
+    if session_index.count_of(txn, token) >= limit:
         message = f"this token has {limit} sessions"
-        raise ResultTooLarge(message, hint="close some of its clients, or use more tokens")
+        hint = "close some clients, or use a token for more: nokv token create --clients N"
+        raise ResultTooLarge(message, hint=hint)
     txn.set_row(Family.META, keys.token_session(token, session_id), b"")
 
 
@@ -152,6 +153,7 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     )
     save_session(ctx, op.target, ended)
     ctx.txn.delete_row(Family.META, keys.live(op.target))
+    session_index.update(ctx.txn, op.target, session, None)
     if session.token:
         ctx.txn.delete_row(Family.META, keys.token_session(session.token, op.target))
     ctx.effects.append(SessionDead(op.target))
@@ -257,7 +259,9 @@ def session_marks(ctx: Context, op: SessionMarks) -> Done:
         session = load_session(ctx.txn, frame.session)
         if session is None or session.died or frame.number <= session.number:
             continue
-        save_session(ctx, frame.session, _marked(ctx, session, frame))
+        marked = _marked(ctx, session, frame)
+        save_session(ctx, frame.session, marked)
+        session_index.update(ctx.txn, frame.session, session, marked)
     return Done()
 
 

@@ -17,12 +17,13 @@ from nokv.state.context import Context
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
-from nokv.state.store.records import decode_token
+from nokv.state.store.records import decode_token, decode_token_limits
 from nokv.state.store.txn import Txn
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import (
     HEIRS_MAX,
     SCOPES_MAX,
+    TOKEN_CLIENTS_MAX,
     TOKEN_KEEP_NS,
     TOKEN_NAME_CHARACTERS_MAX,
     TOKEN_TTL_NS_MAX,
@@ -34,6 +35,7 @@ from nokv.types.limits import (
 from nokv.types.results import Done
 from nokv.types.tokens import (
     NEVER,
+    NO_LIMITS,
     ContinueToken,
     CreateToken,
     ExtendToken,
@@ -62,7 +64,7 @@ def check_name(op: CreateToken | ExtendToken | RevokeToken) -> None:
 
 
 def check_create(op: CreateToken) -> None:
-    """Raise InvalidArgument for an invalid name, hash, user, time to live or scope."""
+    """Raise InvalidArgument for an invalid name, hash, user, time to live, limit or scope."""
     check_name(op)
     check_caller(Caller(op.uid, op.gid, op.groups), TOKEN_FORMAT)
     if not op.uid:
@@ -72,6 +74,9 @@ def check_create(op: CreateToken) -> None:
         message = f"a hash must have {_DIGEST_BYTES} bytes, got {len(op.digest)}"
         raise InvalidArgument(message)
     _check_ttl(op.ttl_ns)
+    if not 0 <= op.limits.clients <= TOKEN_CLIENTS_MAX or not 0 <= op.limits.share_percent <= 100:
+        message = f"invalid limits {op.limits}"
+        raise InvalidArgument(message)
     private = sum(one.kind == ScopeKind.PRIVATE for one in op.scopes)
     if not 1 <= len(op.scopes) - private <= SCOPES_MAX or private > SCOPES_MAX:
         message = f"a token must have 1 to {SCOPES_MAX} scopes, got {len(op.scopes) - private}"
@@ -115,6 +120,8 @@ def create_token(ctx: Context, op: CreateToken) -> Done:
     until = NEVER if op.ttl_ns == NEVER else ctx.cluster_ns + op.ttl_ns
     _store(txn, Token(op.name, op.digest, op.uid, op.gid, op.groups, op.scopes, ctx.wall_ns, until))
     txn.set_row(_META, keys.token_name(op.name), keys.pack(number))
+    if op.limits != NO_LIMITS:
+        txn.set_row(_META, keys.token_limits(number), txn.encode(op.limits))
     ctx.counters.tokens += 1
     return Done()
 
@@ -213,6 +220,8 @@ def _forget(ctx: Context, cluster_ns: int, limit: int) -> None:
         txn.delete_row(_META, keys.token(number))
         if _heirs(txn, token):
             txn.delete_row(_META, keys.token_heirs(number))
+        if txn.get(_META, keys.token_limits(number)):
+            txn.delete_row(_META, keys.token_limits(number))
         ctx.counters.tokens -= 1
 
 
@@ -243,8 +252,14 @@ def _heirs(source: Rows, token: Token) -> tuple[int, ...]:
 
 
 def _reply(txn: Txn, tokens: tuple[Token, ...], *, more: bool = False) -> TokensReply:
-    heirs = ((id_of(one.digest), _heirs(txn.present, one)) for one in tokens)
-    return TokensReply(tokens, txn.counters.cluster_ns, more, tuple(one for one in heirs if one[1]))
+    source, heirs, limits = txn.present, [], []
+    for token in tokens:
+        number = id_of(token.digest)
+        if some := _heirs(source, token):
+            heirs.append((number, some))
+        if row := source.get(_META, keys.token_limits(number)):
+            limits.append((number, decode_token_limits(row)))
+    return TokensReply(tokens, txn.counters.cluster_ns, more, tuple(heirs), tuple(limits))
 
 
 def tokens_of(source: Rows, after: int = 0) -> Iterator[Token]:

@@ -73,7 +73,8 @@ def list_sessions(source: Source, _caller: Caller, request: ListSessions) -> Ses
         left -= len(ranges)
         if not left and next(rows, None) is not None:
             cut = ranges[-1][1]
-    return SessionsReply(tuple(replies), more, counters_of(source).cluster_ns, cut)
+    counters = counters_of(source)
+    return SessionsReply(tuple(replies), more, counters.cluster_ns, cut, counters.owner_epoch)
 
 
 def _session_reply(

@@ -22,7 +22,7 @@ from nokv.state.context import (
     names_inside,
     root_of,
 )
-from nokv.state.ops.gc.collect_objects import counters_of, live_sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, leases_in
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited, pins_at
 from nokv.state.store.branches import PRESENT
@@ -149,18 +149,18 @@ class _File:
 
         A token gets none, because it may be unable to read them.
         """
-        for number, session in live_sessions_of(self._shard):
-            for lease in session.leases if self._caller.grant is None else ():
-                if (lease.view, lease.inode) != (self._view, self._ino):
-                    continue
-                source = PinnedSource(self._shard, lease.version, leased=True)
-                inode = load_inode(source, lease.view, lease.inode)
-                if inode is None or inode.body != lease.body:
-                    continue
-                is_current = inode.generation == self._inode.generation
-                if is_current or self._directories(source, lease.view, lease.inode, inode):
-                    holder = Holder(HolderKind.LEASE, "", number)
-                    yield self._showing(self._view, self._ino, lease.version, inode, (holder,))
+        if self._caller.grant is not None:
+            return
+        leases = leases_in(self._shard, (self._view, self._ino), counters_of(self._shard).format)
+        for number, lease in sorted(leases, key=lambda one: one[0]):
+            source = PinnedSource(self._shard, lease.version, leased=True)
+            inode = load_inode(source, lease.view, lease.inode)
+            if inode is None or inode.body != lease.body:
+                continue
+            is_current = inode.generation == self._inode.generation
+            if is_current or self._directories(source, lease.view, lease.inode, inode):
+                holder = Holder(HolderKind.LEASE, "", number)
+                yield self._showing(self._view, self._ino, lease.version, inode, (holder,))
 
     def shown(self, view: int, version: int) -> Iterator[Showing]:
         """Yield the generations that one pin shows."""

@@ -21,6 +21,23 @@ LOGGED_MAX: Final = 65_536
 BLOCKED_MAX: Final = 8192
 """Commands whose recalls are remembered for the leader."""
 
+Claims = tuple[Place | bytes, ...]
+"""Inodes and keys of DENTRY. A command conflicts with a delegation if they share a claim."""
+
+EVERYTHING: Final[Claims] = (b"",)
+"""Every delegation has this claim."""
+
+CLAIMS_MAX: Final = 32
+"""A command with more claims has EVERYTHING instead."""
+
+
+class Blocked(NamedTuple):
+    """A command that was held back."""
+
+    recalls: frozenset[int] = frozenset()
+    """The versions of the recalls that it waits for."""
+    claims: Claims = ()
+
 
 class Recall(NamedTuple):
     """The delegations that one command has recalled."""
@@ -45,8 +62,8 @@ class Delegations:
         """Key of a DENTRY -> the delegated directories whose way has this name."""
         self.recalls: dict[int, Recall] = {}
         """Those that have not ended, by version."""
-        self.blocked: OrderedDict[int, frozenset[int]] = OrderedDict()
-        """Version of a command that was held back -> the recalls that it waits for."""
+        self.blocked: OrderedDict[int, Blocked] = OrderedDict()
+        """By the version of the command."""
         self.blocked_by_writer: OrderedDict[int, tuple[int, int]] = OrderedDict()
         """Version of a command that was held back -> (view, token) of the write delegation that it
         waits for. No command is in both."""
@@ -95,11 +112,12 @@ class Delegations:
             self._logged -= len(oldest.places)
             self._logged_after = oldest.version
 
-    def note_blocked(self, version: int, places: set[Place]) -> None:
+    def note_blocked(self, version: int, places: set[Place], claims: Claims) -> None:
         """Note that a command waits for the end of these recalled delegations."""
         if len(self.blocked) >= BLOCKED_MAX:
             self.blocked.popitem(last=False)
-        self.blocked[version] = frozenset(self.rows[place].recalled for place in places)
+        recalls = frozenset(self.rows[place].recalled for place in places)
+        self.blocked[version] = Blocked(recalls, claims)
 
     def note_blocked_by_writer(self, version: int, view: int, token: int) -> None:
         """Note that a command waits for the end of a write delegation."""

@@ -44,6 +44,8 @@ GRAFT_PREFIX = b"graft/"
 KEPT_PREFIX = b"kept/"
 PACK_PREFIX = b"pack/"
 LIVE_PREFIX = b"live/"
+READING_PREFIX = b"reading/"
+LEASED_PREFIX = b"leased/"
 MERGED_PREFIX = b"merged/"
 CHANGED_PREFIX = b"changed/"
 SESSION_PIN_PREFIX = b"session-pin/"
@@ -60,8 +62,12 @@ TOKEN_PREFIX = b"token/"
 TOKEN_NAME_PREFIX = b"token-name/"
 TOKEN_END_PREFIX = b"token-end/"
 TOKEN_SESSION_PREFIX = b"token-session/"
+TOKEN_COUNT_PREFIX = b"token-count/"
 TOKEN_HEIRS_PREFIX = b"token-heirs/"
+TOKEN_LIMITS_PREFIX = b"token-limits/"
 NAMED_PREFIX = b"named/"
+REVOKED_PREFIX = b"revoked/"
+REVOKED_NAME_PREFIX = b"revoked-name/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
 DAMAGED = b"damaged"
@@ -278,9 +284,29 @@ def token_session(number: int, session_id: int) -> bytes:
     return TOKEN_SESSION_PREFIX + pack2(number, session_id)
 
 
+def token_count(number: int) -> bytes:
+    """Return the META key that counts a token's live sessions."""
+    return TOKEN_COUNT_PREFIX + pack(number)
+
+
 def token_heirs(number: int) -> bytes:
     """Return the META key of the ids of a token's heirs, 8 bytes each, the oldest first."""
     return TOKEN_HEIRS_PREFIX + pack(number)
+
+
+def token_limits(number: int) -> bytes:
+    """Return the META key of a token's own limits."""
+    return TOKEN_LIMITS_PREFIX + pack(number)
+
+
+def revoked(position: int) -> bytes:
+    """Return the META key of the revocation of a certificate."""
+    return REVOKED_PREFIX + pack(position)
+
+
+def revoked_name(name: str, serial: str) -> bytes:
+    """Return the META key that lists a revocation by what it revokes."""
+    return REVOKED_NAME_PREFIX + f"{name}:{serial}".encode()
 
 
 def named(session_id: int, upload: int) -> bytes:

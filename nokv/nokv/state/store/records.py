@@ -19,7 +19,7 @@ from nokv.types.formats import CHUNK_SUM_FORMAT, FIRST_STATE_FORMAT, since
 from nokv.types.logs import FullRecord
 from nokv.types.merges import Region
 from nokv.types.sources import Source
-from nokv.types.tokens import Token
+from nokv.types.tokens import Token, TokenLimits
 from nokv.types.values import Lease, StoredChunk, StoredObject, Strict, Volume
 
 BORN_BYTES = 8
@@ -692,6 +692,7 @@ decode_cloned = msgspec.msgpack.Decoder(Cloned).decode
 decode_log = msgspec.msgpack.Decoder(Log).decode
 decode_log_record = msgspec.msgpack.Decoder(FullRecord).decode
 decode_token = msgspec.msgpack.Decoder(Token).decode
+decode_token_limits = msgspec.msgpack.Decoder(TokenLimits).decode
 decode_volume = msgspec.msgpack.Decoder(Volume).decode
 decode_source = msgspec.msgpack.Decoder(Source).decode
 decode_schedule = msgspec.msgpack.Decoder(Schedule).decode

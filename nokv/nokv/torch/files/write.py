@@ -12,17 +12,13 @@ from typing import Final, NamedTuple
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
-from nokv.client.inner import Client, write_pieces
+from nokv.client.inner import Client, earlier_ranks, write_pieces
 from nokv.errors import NotFound
 from nokv.torch.files.host import Host
 from nokv.torch.names import METADATA, file_of
 
 FORMAT_VERSION: Final = "1.0.0"
 """The version of torch's format that the files have."""
-
-EARLIER_FILES_MAX: Final = 16
-"""Files of the last checkpoint in which a rank looks for its tensors. Another rank writes a
-replicated tensor if the number of ranks changes."""
 
 
 class File(NamedTuple):
@@ -40,9 +36,12 @@ def plan_files(fs: Client, directory: str, last: str | None, ranks: int) -> list
     if last is not None:
         with suppress(NotFound):
             count = sum(name.endswith("_0.distcp") for name in fs.listdir(last))
-    near = range(min(count, EARLIER_FILES_MAX))
     return [
-        File(directory, file_of(rank), [f"{last}/{file_of((rank + one) % count)}" for one in near])
+        File(
+            directory,
+            file_of(rank),
+            [f"{last}/{file_of(one)}" for one in earlier_ranks(rank, ranks, count)],
+        )
         for rank in range(ranks)
     ]
 

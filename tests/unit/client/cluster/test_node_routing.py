@@ -26,7 +26,7 @@ from nokv.server.config import RpcConfig
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
-from nokv.wire.rpc import Consistency, Query
+from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Query
 
 SHORT = ClientConfig(deadline_s=0.5)
 
@@ -159,7 +159,7 @@ def test_a_leader_that_falls_silent_is_found_out(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_process_that_stops_answering_costs_a_ping(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_routing, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr("nokv.wire.connection.QUIET_MIN_S", 0.05)
     monkeypatch.setattr(node_routing, "PING_TIMEOUT_S", 0.1)
 
     async def main() -> None:
@@ -337,17 +337,25 @@ async def _connected(fs: object, count: int) -> None:
         await router.connection(node)
 
 
-def test_a_full_node_says_so_at_once() -> None:
+def test_a_full_node_is_asked_until_the_deadline() -> None:
     async def main() -> None:
-        async with cluster(2) as running, running.connect() as fs:
-            await fs.mkdir("/a")
-            for node in running.nodes:
-                node.server.config = RpcConfig(listen="", connections_max=1)
-            async with asyncio.timeout(10):
-                with pytest.raises(Overloaded, match="limit of 1 connections"):
-                    await running.connect(config=ClientConfig(deadline_s=60))
+        async with cluster(1) as running, running.connect() as fs:
+            server = running.nodes[0].server
+            server.config = RpcConfig(listen="", connections_max=1)
+            with pytest.raises(Overloaded, match="limit of 1 connections"):
+                await running.connect(config=ClientConfig(deadline_s=1))
+            refusals, waiting = server.overloaded_total, asyncio.create_task(_connect(running))
+            await _until(lambda: server.overloaded_total > refusals)
+            await fs.close()
+            await (await waiting).close()
 
     asyncio.run(main())
+
+
+async def _until(condition) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - nobody reports it
+            await asyncio.sleep(0.005)
 
 
 def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
@@ -362,15 +370,132 @@ def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
     asyncio.run(main())
 
 
-def test_an_idle_client_asks_for_the_members_when_it_loses_a_node(monkeypatch) -> None:
-    monkeypatch.setattr(node_routing, "MEMBERS_INTERVAL_S", 3600)
+def test_readers_of_a_snapshot_use_one_random_node_each(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "HEAD_START_S", 60)
 
     async def main() -> None:
         async with client() as (running, fs):
-            await _connected(fs, 3)
-            asked, status = asyncio.Event(), running.status
-            running.status = lambda node: asked.set() or status(node)
-            await running.nodes[2].stop()
-            await asyncio.wait_for(asked.wait(), 30)
+            await fs.snapshots.create("/", "s")
+            used = set()
+            for seed in range(8):
+                async with running.connect(rng=random.Random(seed)) as reader:
+                    view = reader.at("s")
+                    for _ in range(node_routing.FOLLOWER_READS + 1):
+                        await view.stat("/")
+                    (node,) = [one for one in reader.core.router.nodes if one.live or one.opening]
+                    used.add(node.number)
+            assert used == {1, 2, 3}
+
+    asyncio.run(main())
+
+
+def test_an_idle_client_follows_when_all_its_nodes_are_replaced() -> None:
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            for number in (2, 3):
+                (old,), new = running.nodes, Node(running, number)
+                await new.start()
+                running.nodes.append(new)
+                old.server.announce(old.hello(Hello(PROTOCOL)))
+                running.nodes, running.leader = [new], new
+                await old.stop()
+                await _until(lambda new=new: any(one.greeted for one in new.server.connections))
+            await fs.mkdir("/a")
+
+    asyncio.run(main())
+
+
+def test_a_slow_leader_keeps_its_connection_while_reads_go_elsewhere(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "PING_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(node_routing, "PINGS_MAX", 10_000)
+    monkeypatch.setattr(node_routing, "READ_ATTEMPT_S", 3600)
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.mkdir("/a")
+            before, (far,) = fs.core.router.leader, running.leader.server.connections
+            far._transport.pause_reading()
+            await fs.stat("/a")
+            far._transport.resume_reading()
+            await fs.mkdir("/b")
+            assert fs.core.router.leader is before
+
+    asyncio.run(main())
+
+
+def test_refused_reads_ask_again_one_at_a_time() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            refused = []
+
+            def refuse(_node: Node, query: Query) -> None:
+                refused.append(query)
+                raise Overloaded("busy")
+
+            running.on_read = refuse
+            reads = asyncio.gather(*(fs.stat("/") for _ in range(100)))
+            await _until(lambda: fs.core.router.throttle.gap_s > 0.1)
+            running.on_read = None
+            await reads
+            assert len(refused) < 150
+            assert not fs.core.router.throttle.gap_s
+
+    asyncio.run(main())
+
+
+def test_a_reader_of_a_snapshot_leaves_a_node_that_cannot_answer() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.snapshots.create("/", "s")
+            view, refused = fs.at("s"), list[Node]()
+            await view.stat("/")
+
+            def refuse(node: Node, _query: Query) -> None:
+                if not refused or node in refused:
+                    refused.append(node)
+                    raise NotReady("cut off")
+
+            running.on_read = refuse
+            for _ in range(5):
+                await view.stat("/")
+            assert len(refused) == 1
+
+    asyncio.run(main())
+
+
+def test_a_client_starts_although_two_of_five_nodes_hang(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "HEAD_START_S", 0.01)
+    real, hanging = Router._connect, []
+
+    async def hang_twice(router: Router, node: nodes.Node, shard: int) -> RpcConnection:
+        if len(hanging) < 2:
+            hanging.append(node)
+            await asyncio.Event().wait()
+        return await real(router, node, shard)
+
+    async def main() -> None:
+        async with cluster(5) as running, running.connect(config=ClientConfig(deadline_s=10)) as fs:
+            assert await fs.exists("/")
+
+    monkeypatch.setattr(Router, "_connect", hang_twice)
+    asyncio.run(main())
+
+
+def test_a_search_for_the_leader_waits_for_its_slow_answer(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "PROBE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(node_routing, "READ_ATTEMPT_S", 3600)
+
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            router, node, asked = fs.core.router, running.nodes[0], []
+            node.handle = lambda *request: asked.append(request)
+            router.doubt_leader()
+            for _ in range(3):
+                assert await router._ask_for_leader() is None
+            await _until(lambda: asked)
+            del node.handle
+            (request,) = asked
+            node.handle(*request)
+            await _until(lambda: router.leader)
 
     asyncio.run(main())

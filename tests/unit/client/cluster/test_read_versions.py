@@ -102,6 +102,12 @@ class Wire:
         """Make a version; what it says matters to nobody."""
         self.shard.do(SessionMarks(()))
 
+    def make_garbage(self) -> int:
+        """Let a body die, and return that version."""
+        counters = self.shard.machine.counters
+        counters.drops, counters.next_drop = counters.drops + 1, counters.next_drop + 1
+        return counters.version
+
     def open(self, version: int = 0, body: int = 70) -> Hold:
         """Open a file at the newest version, or at an older one, as a node shows it that lags."""
         hold = self.read_versions.begin(self.shard.now_ns)
@@ -150,11 +156,23 @@ class Wire:
     def check_freed(self, *holds: Hold) -> None:
         """All of these have leases, soon enough, and the floor passes the present version."""
         self.commit()
-        version = self.shard.machine.version
+        version = self.make_garbage()
         self.renew(8)
         self.check()
         assert all(self.read_versions.leased(hold) for hold in holds)
         assert self.logged.floor >= version
+
+
+def test_a_floor_is_logged_once_for_new_garbage_and_else_never() -> None:
+    wire = Wire()
+    for logged in range(3):
+        for _ in range(5):
+            wire.commit()
+            wire.renew()
+        assert wire.leader.duties.marks_total == logged
+        wire.read_versions.note(died := wire.make_garbage())
+        wire.renew(2)
+        assert wire.logged.floor >= died
 
 
 def with_kept_floor() -> tuple[Wire, Hold]:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.unit.client.loopback import ROOT, Fault, client, cluster
@@ -24,6 +25,7 @@ from nokv.errors import (
 from nokv.types.commands import OpenSession
 from nokv.types.limits import BLOCK_BYTES, UPLOAD_WINDOW
 from nokv.types.results import SessionOpened
+from nokv.wire.rpc import RENEWAL_WAIT_S
 
 S = 1_000_000_000
 
@@ -425,5 +427,20 @@ def test_no_put_starts_once_the_session_is_over() -> None:
                 await writing
             assert running.store.calls["put"] < 64
             await fs.write_bytes("/f", bytes(BLOCK_BYTES))
+
+    asyncio.run(main())
+
+
+def test_the_leader_may_not_keep_the_last_renewal_waiting() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            clock = Clock()
+            session = await open_session(fs, clock)
+            clock.ns += 28 * S
+            with mock.patch.object(running, "renew", wraps=running.renew) as renew:
+                await session.renew(5)
+            await session.close()
+            call = renew.call_args.args[0]
+            assert call.deadline_s - call.arrived_s < 4 * RENEWAL_WAIT_S
 
     asyncio.run(main())

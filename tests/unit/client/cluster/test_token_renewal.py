@@ -18,6 +18,7 @@ from nokv.client.cluster import token_renewal
 from nokv.errors import Forbidden, InvalidArgument, NotFound, TokenRefused
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.types.limits import RENEW_EXPIRED_NS, RENEW_REVOKED_NS, TOKEN_KEEP_NS
+from nokv.types.tokens import TokenLimits
 from nokv.types.views import ExpireSnapshots
 from nokv.wire.secret import TokenFile, find_token
 
@@ -101,6 +102,18 @@ async def test_all_that_is_under_way_goes_on(file: Path, order: str) -> None:
         assert await fs.read("/a/w/big") == bytes(5 << 20)
         with pytest.raises(TokenRefused):
             await greeted(job.running, job.first)
+
+
+@in_loop
+async def test_a_client_gets_the_limits_of_its_new_token(file: Path) -> None:
+    async with job_with(file) as job:
+        await job.change_to(await job.create("next", clients=72_000, share_percent=40))
+        await job.operator.tokens.revoke("agent")
+        node = job.running.nodes[0]
+        connection = await greeted(job.running, job.fs.core.router.credential.secret.decode())
+        assert (caller := connection.hello.caller)
+        assert node.tokens.limits_of(caller) == TokenLimits(72_000, 40)
+        await connection.close()
 
 
 @pytest.mark.allow_logs("is not used")

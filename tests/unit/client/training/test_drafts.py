@@ -292,8 +292,10 @@ async def test_a_dataset_lasts_for_a_week_after_its_last_use():
         for _ in range(2):
             await pass_time(running, 7 * DAY_S)
             for one in (name, "held", "long"):
-                assert await leases.keep_dataset(fs.core, fs.core.options, one)
+                assert await leases.keep_dataset(
+                    fs.core, fs.core.options, await fs.snapshots.get(one)
+                )
         await pass_time(running, 7.1 * DAY_S)
         assert [one.name for one in await fs.snapshots.list()] == ["held", "long"]
         with pytest.raises(SnapshotGone):
-            await leases.keep_dataset(fs.core, fs.core.options, name)
+            await leases.find_dataset(fs.core, fs.core.options, name)

@@ -8,6 +8,7 @@ from tests.unit.client.loopback import ROOT, served
 import nokv
 from nokv.client.pieces import read, write
 from nokv.client.pieces.read import Piece, read_pieces
+from nokv.client.pieces.write import earlier_ranks
 from nokv.errors import ObjectCorrupt, ObjectMissing
 from nokv.objects.layout import BLOCKS_PREFIX
 from nokv.types.limits import BLOCK_BYTES
@@ -76,3 +77,8 @@ def test_a_damaged_file_is_not_shared(fs, tmp_path, harm):
         fs.truncate("/1", 3 if harm == "other file" else BLOCK_BYTES)
     assert save(fs, "/2", pieces, "/1") == {"frozen"}
     assert not save(fs, "/3", pieces, "/2")
+
+
+def test_a_rank_opens_other_earlier_files_only_if_the_ranks_have_changed():
+    assert [earlier_ranks(7, 8, before) for before in (0, 8, 3)] == [[], [7], [1, 2, 0]]
+    assert earlier_ranks(7, 8, 1000) == list(range(7, 23))

@@ -18,6 +18,7 @@ from nokv.server.net import fair_share
 from nokv.server.net.fair_share import Share, Shares
 from nokv.types.commands import Command, LeaseUploads, Mkdir
 from nokv.types.reads import StatFs
+from nokv.types.tokens import TokenLimits
 from nokv.types.values import Caller, Grant
 from nokv.wire.codec import decode_command, encode_command
 from nokv.wire.rpc import Ping, Propose, Query
@@ -96,6 +97,17 @@ def test_a_token_has_all_time_alone_and_leaves_half_to_others(kinds: str, cost_s
     assert process.done[GREEDY] * cost_s > seconds / 5
 
 
+@pytest.mark.parametrize("percent", [5, 60])
+def test_a_token_may_have_another_share(percent: int) -> None:
+    process = Process()
+    limits = TokenLimits(1, percent)
+    process.shares = Shares(lambda: process.now_s, process.later, lambda: True, lambda _: limits)
+    process.flood("read", 0.001)
+    process.send(None, "read", 0.001)
+    process.run(2)
+    assert process.done[GREEDY] / 20 == pytest.approx(percent, rel=0.1)
+
+
 def test_another_token_gets_as_much_with_one_request_at_a_time() -> None:
     process = Process()
     process.flood("read", 0.01)
@@ -159,8 +171,8 @@ async def test_a_token_that_waits_is_pinged_and_leaves_no_work_behind(monkeypatc
             with pytest.raises(DeadlineExceeded):
                 await connection.call(Query(Caller(), StatFs()), timeout_s=0.01)
             await connection.call(Ping())
-        for one in node.server.connections:
-            one.sweep(float("inf"))
+        node.server.deadlines._now_s = lambda: float("inf")
+        node.server.deadlines._expire()
         process.run(10)
         assert not served
         await connection.close()

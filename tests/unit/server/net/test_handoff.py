@@ -22,9 +22,9 @@ from nokv.server.net.handoff import (
     PATIENCE_S,
     HandoffReceiver,
     HandoffSender,
+    Outbox,
     Port,
     ServerNames,
-    pass_on,
 )
 from nokv.server.net.rpc import Call, RpcServer
 from nokv.server.tls import NodeTls, load_tls
@@ -268,6 +268,7 @@ def test_connections_wait_for_a_busy_process(tmp_path: Path) -> None:
         sock.close()
 
     async def main() -> None:
+        pass_on = Outbox().pass_on
         assert not pass_on(tmp_path, Port.PEER, 0, b""), "no process has begun yet"
         door = HandoffReceiver(tmp_path, take)
         door.open()
@@ -371,3 +372,26 @@ def test_peers_reach_their_shard(folder: Path, tmp_path: Path, secret: bool, uv:
         (uvloop.run if uv else asyncio.run)(main())
     finally:
         release_ports(ports)
+
+
+def test_connections_stop_waiting_for_a_process_that_does_not_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.server.net.handoff.START_S", 0)
+    monkeypatch.setattr("nokv.server.net.handoff.PATIENCE_S", 0)
+
+    async def main() -> None:
+        outbox, (near, far) = Outbox(), socket.socketpair()
+
+        def is_taken(sock: socket.socket) -> bool:
+            return outbox.pass_on(tmp_path, Port.RPC, sock.fileno(), b"", lambda: None)
+
+        with near:
+            assert is_taken(near)
+        with far, contextlib.closing(HandoffReceiver(tmp_path, lambda *_: None)) as door:
+            assert not await asyncio.to_thread(far.recv, 1)
+            assert not is_taken(far)
+            door.open()
+            assert is_taken(far)
+
+    asyncio.run(main())

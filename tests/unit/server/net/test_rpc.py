@@ -26,6 +26,7 @@ from nokv.errors import (
 from nokv.server.config import RpcConfig
 from nokv.server.net.rpc import Call, RpcServer, error_reply
 from nokv.types.limits import FRAME_BYTES_MAX
+from nokv.types.values import Marks
 from nokv.wire.connection import RpcConnection
 from nokv.wire.framing import HEADER_BYTES, frame
 from nokv.wire.rpc import (
@@ -37,6 +38,7 @@ from nokv.wire.rpc import (
     Ping,
     Pong,
     Propose,
+    Renew,
     Request,
     RequestBody,
     Response,
@@ -420,11 +422,13 @@ def test_a_client_waits_for_room_and_keeps_its_deadline() -> None:
         held = [asyncio.ensure_future(connection.call(Status())) for _ in range(1024)]
         await echo.have(1024)
         with pytest.raises(Overloaded):
-            await connection.call(Ping(), timeout_s=0.05)
-        waiting = asyncio.ensure_future(connection.call(Ping()))
-        await asyncio.sleep(0)
-        for call in echo.held:
-            call.answer(Pong())
+            await connection.call(Status(), timeout_s=0.05)
+        waiting = asyncio.ensure_future(connection.call(Status()))
+        assert await connection.call(Ping()) == Pong(), "it needs no room"
+        for count in (1024, 1025):
+            await echo.have(count)
+            for call in echo.held:
+                call.answer(Pong())
         assert await waiting == Pong()
         assert await asyncio.gather(*held) == [Pong()] * 1024
         await connection.close()
@@ -449,3 +453,20 @@ def test_a_client_is_told_of_the_end_and_of_its_own_deadline() -> None:
         await connection.close()
 
     run(test)
+
+
+def test_a_full_node_still_takes_renewals() -> None:
+    async def test(_server: RpcServer, echo: Echo, address: str) -> None:
+        connection = await RpcConnection.connect(address, Hello(PROTOCOL))
+        echo.handle = lambda call, _: echo.held.append(call)
+        renewal = Renew(Marks(1, 1, 1, 1))
+        held = [connection.send(one, timeout_s=30) for one in (Status(), renewal)]
+        for body in (Status(), renewal):
+            with pytest.raises(Overloaded):
+                await connection.call(body)
+        for call in echo.held:
+            call.answer(Pong())
+        assert await asyncio.gather(*held) == [Pong()] * 2
+        await connection.close()
+
+    run(test, requests_max=1)

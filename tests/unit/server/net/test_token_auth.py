@@ -33,7 +33,15 @@ from nokv.types.commands import Command, Mkdir, OpenSession, Symlink
 from nokv.types.delegations import Delegate
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import GetAttr
-from nokv.types.tokens import SECRET_PREFIX, GetTokens, ListTokens, Token, TokensReply, hash_secret
+from nokv.types.tokens import (
+    SECRET_PREFIX,
+    GetTokens,
+    ListTokens,
+    Token,
+    TokenLimits,
+    TokensReply,
+    hash_secret,
+)
 from nokv.types.values import At, Caller, Grant, Marks
 from nokv.wire import rpc
 from nokv.wire.codec import command_codec
@@ -160,7 +168,7 @@ async def test_the_node_replaces_the_caller() -> None:
 @in_loop
 async def test_recalls_name_only_what_the_token_covers() -> None:
     async with with_token() as (running, operator, secret):
-        running.recalls.clients_max = 1
+        running.recalls.limits_of = lambda _: TokenLimits(1)
         connection, other = await greeted(running, secret), await greeted(running, "")
         for number, path in enumerate(("/a/w", "/a/hidden")):
             attr = await operator.stat(path)
@@ -214,7 +222,7 @@ async def test_a_token_has_a_limited_number_of_connections() -> None:
     async with with_token() as (running, _, secret), running.connect(token=secret):
         running.nodes[0].tokens.clients_max = 1
         with pytest.raises(Overloaded):
-            await running.connect(token=secret)
+            await greeted(running, secret)
 
 
 @in_loop
@@ -225,9 +233,11 @@ async def test_a_token_leaves_requests_to_others(monkeypatch: pytest.MonkeyPatch
         for _ in range(3):
             await connection.call(rpc.Status())
         node.silent = True
-        unanswered = [connection.send(rpc.Status(), timeout_s=60) for _ in range(2)]
-        with pytest.raises(Overloaded):
-            await connection.call(rpc.Status())
+        unanswered = []
+        for body in (rpc.Propose(()), rpc.Status()):  # urgent requests have twice the room
+            unanswered += [connection.send(body, timeout_s=60) for _ in range(2)]
+            with pytest.raises(Overloaded):
+                await connection.call(body)
         node.silent = False
         await operator.stat("/")
         await connection.close()
@@ -252,7 +262,7 @@ async def test_a_client_keeps_its_token_from_plain_networks_and_old_nodes(
 class Holder:
     def __init__(self, gate: token_auth.Tokens, secret: str) -> None:
         self.events: asyncio.Queue[token_auth.Use | NokvError] = asyncio.Queue()
-        self.dismiss = self.events.put_nowait
+        self.dismiss = self.suspend = self.events.put_nowait
         gate.enter(self, secret.encode())
 
     def admit(self, use: token_auth.Use, caller: Caller) -> None:
@@ -277,9 +287,11 @@ async def test_hellos_share_a_read_and_an_unconfirmed_token_is_not_refused() -> 
     assert isinstance(await right.events.get(), token_auth.Use)
     assert {type(one.events.get_nowait()) for one in wrong} == {TokenRefused}
     assert asked == [100]
-    now_s = token_auth.TRUST_S
-    gate._end_lapsed()
-    assert isinstance(right.events.get_nowait(), NotReady)
+    for later_s, in_use in ((token_auth.TRUST_S, 1), (token_auth.SUSPENDED_S, 0)):
+        now_s += later_s
+        gate._end_lapsed()
+        assert isinstance(right.events.get_nowait(), NotReady)
+        assert gate.in_use == in_use
     assert isinstance(await Holder(gate, "right").events.get(), NotReady)
     assert (gate.in_use, gate.refused_total, gate.unconfirmed_total) == (0, 99, 2)
     await gate.close()
@@ -337,3 +349,21 @@ def test_a_variable_without_a_token_is_an_error(tmp_path: Path) -> None:
         with pytest.raises(ConfigError) as caught:
             token_from_environment(environ)
         assert "nokvt_secret" not in str(caught.value)
+
+
+@in_loop
+async def test_news_wait_until_the_token_is_proven() -> None:
+    async with with_token() as (running, _, secret):
+        node = running.nodes[0]
+        news = msgspec.structs.replace(node.hello(rpc.Hello(rpc.PROTOCOL)), leader="new:1")
+
+        async def ask(ids: tuple[int, ...]) -> TokensReply:
+            for one in node.server.connections:
+                if not one.greeted:
+                    one.announce(news)
+            return await running.read_tokens(ids)
+
+        node.tokens._ask = ask
+        connection = await greeted(running, secret)
+        await connection.close()
+        assert (connection.news, connection.leader) == (None, "new:1")

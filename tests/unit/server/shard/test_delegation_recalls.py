@@ -327,10 +327,8 @@ def test_readers_cannot_starve_a_writer() -> None:
     world.poll(1)
     world.change(at)
     world.run(1)
-    with pytest.raises(Delegated):
-        world.recalls.check(other)
-    world.run(1)
     world.recalls.check(other)
+    world.run(1)
     with pytest.raises(Delegated):
         world.recalls.check(recalled)
     world.run(QUIET_S)
@@ -348,6 +346,31 @@ def test_the_leader_is_bounded() -> None:
         assert world.poll(2, cursor).got == RecallsReply(cursor + 1, None)
     world.run(WAIT_MAX_S)
     assert world.recalls.holders == 0
+
+
+def test_ticks_and_commands_cost_the_same_with_many_holders() -> None:
+    def visits(holders: int) -> int:
+        world, at = settled()
+        for holder in range(1, holders + 1):
+            world.poll(1, holder=holder, waits=True)
+        until_s = mock.PropertyMock(return_value=world.now_s + leader.GRANTED_S)
+        with mock.patch.object(leader._Lease, "until_s", until_s):
+            world.change(at)
+            world.run(leader.PARKED_S / 2)
+        return until_s.call_count
+
+    assert visits(2) == visits(200) > 0
+
+
+def test_a_renewed_lease_delays_neither_answers_nor_expiry_of_others() -> None:
+    world, _ = settled()
+    world.poll(0, waits=True)
+    parked = world.poll(0, holder=2, waits=True)
+    for number in range(1, 6):
+        world.run(0.4)
+        world.poll(number, waits=True)
+        assert (parked.got is None) == (number == 1)
+    assert world.recalls.holders == world.recalls._of_token.total() == 1
 
 
 def test_a_node_that_does_not_lead_gives_no_lease() -> None:
@@ -380,12 +403,11 @@ RULES = {
     "only leaders give leases": Rule(
         Recalls.poll, "not self.leads", "False", test_a_node_that_does_not_lead_gives_no_lease
     ),
-    "recall wakes a poll": Rule(Recalls._begin, "self._answer(holder, leases[holder])", "0", QUICK),
+    "recall wakes a poll": Rule(Recalls._begin, "self._answer(holder)", "0", QUICK),
     "unknown recalls drop all": Rule(Recalls._news, "None if places", "() if places", simulations),
     "cursor from the future": Rule(
         Recalls._news, "> self._machine.version", "< 0", test_the_leader_is_bounded
     ),
-    "no grant while one waits": Rule(Recalls.check, "self._held or ", "", STARVES),
     "no grant after a recall": Rule(Recalls.check, "in self._quiet", "in ()", STARVES),
     "lease expires": Rule(Delegations.has_lease, "now_ns <", "0 <", simulations),
     "lease counts from sending": Rule(

@@ -14,12 +14,15 @@ from tests.unit.server.shard.test_delegation_recalls import Call as Answered
 from tests.unit.state.shard import ROOT, Shard, at
 
 from nokv.errors import BadRequest, Delegated, Forbidden, NokvError, NotReady
+from nokv.server.shard import proposals
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.proposals import Proposals, _Batch
 from nokv.server.shard.service import Service, Space
+from nokv.state.store.delegations import CLAIMS_MAX
 from nokv.state.store.records import Position
 from nokv.types.commands import (
+    Atomic,
     Command,
     Create,
     DelegateWrites,
@@ -31,6 +34,7 @@ from nokv.types.commands import (
     ReturnWrites,
     Rmdir,
     SetAttr,
+    Symlink,
     Unlink,
 )
 from nokv.types.delegations import Delegate, EndRecalls
@@ -181,6 +185,63 @@ async def test_a_held_command_and_its_retry_are_applied_once(node: Node) -> None
     await node.outwait()
     assert first.codes() == [0]
     assert first.got == retry.got
+
+
+async def refused(node: Node, *paths: str) -> list[str]:
+    """Ask for the delegations of directories, and return those that the leader refuses."""
+    call = node.send(node.commands(*(Delegate(0, node.shard.stat(p).inode, 1) for p in paths)))
+    await node.commit()
+    return [path for path, code in zip(paths, call.codes(), strict=True) if code]
+
+
+@with_node
+async def test_a_held_command_blocks_only_delegations_that_would_hold_it_again(node: Node) -> None:
+    paths = "a", "a/below", "to", "to/below", "other"
+    for path in paths:
+        node.shard.mkdir(path)
+    node.delegate_root()
+    call = node.send(node.commands(Rename(at(), b"a", at("to"), b"a")))
+    await node.commit()
+    assert await refused(node, *paths) == ["a", "a/below", "to"]
+    for place in ((0, 999), (999, 1), (-1, -1), (0, 0), (0, 2**64 - 1)):
+        assert not node.shard.machine.claims_of(place)
+    await node.outwait()
+    assert call.codes() == [0]
+    assert not await refused(node, "to", "to/a/below")
+
+
+@with_node
+async def test_a_command_that_is_held_twice_blocks_all_delegations(node: Node) -> None:
+    for path in ("a", "b", "c"):
+        node.shard.mkdir(path)
+    node.shard.do(Symlink(at(), b"link", b"a"))
+    assert not await refused(node, "a", "b")
+    node.poll()
+    node.confirm()
+    call = node.send(node.commands(Mkdir(at("link"), b"new", 0o755)))
+    await node.commit()
+    other = node.shard.open(b"o" * 16)
+    node.shard.do(Atomic((Unlink(at(), b"link"), Symlink(at(), b"link", b"b"))), session=other)
+    node.poll()
+    node.confirm()
+    await node.commit()
+    assert call.got is None
+    assert await refused(node, "c")
+    await node.outwait()
+    assert call.codes() == [0]
+
+
+@with_node
+async def test_a_large_command_blocks_all_delegations_until_its_client_leaves(node: Node) -> None:
+    node.shard.mkdir("a")
+    node.delegate_root()
+    ops = tuple(Mkdir(at(), b"%d" % number, 0o755) for number in range(CLAIMS_MAX))
+    call = node.send(node.commands(Atomic(ops)))
+    await node.commit()
+    assert await refused(node, "a")
+    call.open = False
+    node.service.proposals.tick()
+    assert not await refused(node, "a")
 
 
 @with_node
@@ -362,13 +423,25 @@ RULES = {
     ),
     "clients only wait": Rule(Recalls.has_held_back, "delegations.blocked or ", "", ONCE),
     "leader checks grants": Rule(Proposals._steps, "recalls.check(command.op)", "pass", ONCE),
+    "no conflicting grant": Rule(
+        Recalls.check,
+        " or self._is_claimed(place)",
+        "",
+        test_a_held_command_blocks_only_delegations_that_would_hold_it_again,
+    ),
+    "held twice": Rule(
+        _Batch._hold,
+        "turn.holds > 1",
+        "False",
+        test_a_command_that_is_held_twice_blocks_all_delegations,
+    ),
     "client has left": Rule(
         _Batch._again,
         "self.call.open and ",
         "",
         test_a_held_command_is_dropped_if_its_client_has_left,
     ),
-    "only leaders hold": Rule(Recalls._wait, "self.leads and ", "", STOPS),
+    "only leaders hold": Rule(Recalls._waits, "self.leads and ", "", STOPS),
     "refused parent": Rule(_Batch._followed, "if is_applied", "if True", STOPS),
     "parents first": Rule(
         Recalls.may_hold_back,
@@ -418,3 +491,21 @@ def test_a_client_is_greeted_in_the_middle_of_an_entry() -> None:
     times = machine.counters.wall_ns, machine.counters.cluster_ns
     next(machine.apply(Position(machine.applied().index + 1, 1, b""), *times, payloads))
     assert service.hello(Hello(1)).volume.volume == service._port.volume.volume
+
+
+def test_the_commands_of_tokens_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "IN_LOG_MAX", 1)
+    node, share = Node(), mock.Mock(propose=lambda _, steps: list(steps))
+    first, second = node.commands(*PARENTS[:2])
+    node.service.proposals.submit(Call(), [encode_command(first)], lambda _: None, None, share)
+    node.send([second])
+    assert len(node.log) == 2
+
+
+def test_expired_batches_do_not_pile_up_before_a_full_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "IN_LOG_MAX", 1)
+    node = Node()
+    _, expired, waiting = (node.send([one]) for one in node.commands(*PARENTS))
+    expired.open = False
+    node.service.proposals.tick()
+    assert list(node.service.proposals._queue._waiting) == [waiting]

@@ -53,6 +53,17 @@ def test_requests_of_one_turn_share_a_read() -> None:
     asyncio.run(run())
 
 
+def test_no_upload_reads_all_sessions_of_its_token() -> None:
+    async def run() -> None:
+        world = World(1000)
+        for session in range(1, 100):
+            world.reads = 0
+            await world.put(1, session)
+            assert world.reads <= 4
+
+    asyncio.run(run())
+
+
 def test_a_published_upload_is_found_on_a_later_page() -> None:
     async def run() -> None:
         world = World(16)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from typing import TypeVar
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -18,6 +19,7 @@ from nokv.objects.stores.memory import MemoryStore
 from nokv.server.worker.garbage_collector import RISES_IN_GRACE, Collector, gaps
 from nokv.state.ops.gc.collect_objects import is_history_alone
 from nokv.state.ops.maintenance import TOMBSTONE_NS
+from nokv.state.reads import admin
 from nokv.state.store.records import Drop
 from nokv.types.commands import (
     Create,
@@ -201,6 +203,37 @@ def waiting(world: World, session: int) -> WaitingSession:
     row = {row.session: row for row in reply.rows}[session]
     assert row.why == WhySession.ABANDONED
     return row
+
+
+@mock.patch("nokv.server.worker.garbage_collector.SESSIONS_PAGE", 4)
+def test_sessions_without_uploads_cost_no_listing_and_are_not_read_again(world: World) -> None:
+    sessions = [world.shard.open_session() for _ in range(100)]
+    writer = sessions.pop(50)
+    for session in sessions:
+        world.shard.do(ExpireSession(session))
+    world.tick(61)
+    world.sweep()
+    with mock.patch.object(admin, "_session_reply", wraps=admin._session_reply) as read:
+        world.sweep()
+    assert read.call_count <= 6
+    assert not world.faulty.calls["list"]
+    for session in (writer, world.shard.open_session()):
+        world.put(session, world.shard.lease(session))
+        world.shard.do(ExpireSession(session))
+    world.tick(61)
+    assert world.sweep() == 2
+    world.tick(TOMBSTONE_NS // S)
+    world.sweep()
+    assert (world.shard.machine.counters.sessions, world.faulty.calls["list"]) == (0, 4)
+
+
+def test_a_session_of_a_backup_may_have_uploaded_later(world: World) -> None:
+    session = world.shard.open_session()
+    world.put(session, 1)
+    world.shard.do(ExpireSession(session))
+    world.shard.machine.counters.owner_epoch += 1  # as a restore does
+    world.tick(61)
+    assert world.sweep() == 1
 
 
 def test_watermarks_of_a_session_are_remembered_while_it_is_known(world: World) -> None:

@@ -49,9 +49,16 @@ from nokv.types.limits import (
     SESSION_TTL_NS_DEFAULT,
     UPLOAD_WINDOW,
 )
-from nokv.types.reads import BodyMapReply, GetSession, ListSessions, SessionReply, SessionsReply
+from nokv.types.reads import (
+    BodyMapReply,
+    GetDrops,
+    GetSession,
+    ListSessions,
+    SessionReply,
+    SessionsReply,
+)
 from nokv.types.results import Leased, Pinned, Result, SessionOpened
-from nokv.types.values import Caller, Lease
+from nokv.types.values import Caller, Grant, Lease, Marks
 from nokv.wire.codec import encode
 
 TTL = SESSION_TTL_NS_DEFAULT
@@ -345,3 +352,24 @@ def test_a_refusal_of_a_full_window_is_not_stored(files: Files) -> None:
     files.check()
     assert not send(files, Mkdir(at(), b"d", 0o755), 65, 64).code
     files.check()
+
+
+@pytest.mark.parametrize("many", [100, pytest.param(4000, marks=pytest.mark.long)])
+def test_opening_and_collecting_cost_the_same_beside_many_sessions(many: int) -> None:
+    def rows_read(others: int) -> tuple[int, int]:
+        kv, caller = CountingKV(), Caller(1, 1, grant=Grant(1 << 48, "job", ()))
+        files = Files(kv)
+        for number in range(others + 1):
+            before = kv.rows
+            op = OpenSession(number.to_bytes(16), 10**9, others + 1)
+            opened = files.do(op, caller, session=0)
+            opening, version = kv.rows - before, files.machine.version
+            marks = Marks(opened.session, 1, version, 0, (Lease(0, 5, 5, version),))
+            files.internal(SessionMarks((marks,)))
+        beyond = OpenSession(b"b" * 16, 10**9, others + 1)
+        assert files.fails(beyond, caller, session=0) is ResultTooLarge
+        before = kv.rows
+        files.read(GetDrops(0, 10, 0, history=True))
+        return opening, kv.rows - before
+
+    assert rows_read(many) == rows_read(0)

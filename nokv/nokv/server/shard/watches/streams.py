@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -31,6 +32,7 @@ from nokv.errors import (
 from nokv.kv.errors import StoreDamaged, StoreFailed
 from nokv.server.net.fair_share import Shares
 from nokv.server.net.rpc import Call, Connection
+from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.shard.watches.frames import Frames
 from nokv.server.shard.watches.roots import Roots
 from nokv.state.machine import StateMachine
@@ -65,7 +67,7 @@ WATCHES_MAX: Final = 4096
 """Maximum number of open watches on a node."""
 
 WATCHES_PER_TOKEN_MAX: Final = 64
-"""Those of one token."""
+"""Those of one token; or one for two of its clients, up to half of the node's watches."""
 
 TOKEN_BOOKMARK_S: Final = 1.0
 """Longest time between two bookmarks of a token's watch, so that it ends soon after its scope."""
@@ -210,11 +212,14 @@ class Watches:
         between_entries: Callable[[], bool],
         *,
         limit: int = WATCHES_MAX,
+        limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
         self._machine = machine
         self._roots = Roots(machine)
         self._between_entries = between_entries
         self._limit = limit
+        self._limits_of = limits_of
+        self._of_token = Counter[int]()
         self.shares: Shares | None = None
         """Decides when the watches of tokens may catch up."""
         self._loop = asyncio.get_running_loop()
@@ -285,8 +290,9 @@ class Watches:
             message = f"{self._limit} watches are open at this node"
             raise Overloaded(message, hint="close some, or watch one directory above them")
         token = body.caller.token
-        if token and sum(one.caller.token == token for one in self._all) >= WATCHES_PER_TOKEN_MAX:
-            message = f"this token has {WATCHES_PER_TOKEN_MAX} open watches at this node"
+        for_clients = min(self._limits_of(body.caller).clients, self._limit) // 2
+        if token and self._of_token[token] >= max(WATCHES_PER_TOKEN_MAX, for_clients):
+            message = f"this token has {self._of_token[token]} open watches at this node"
             raise Overloaded(message, hint="close some, or watch one directory above them")
         try:
             attr = self._roots.find(body.caller, body.root)
@@ -312,6 +318,7 @@ class Watches:
             watch.scope = msgspec.structs.replace(watch.scope, way=self._roots.way(body.root))
         call.connection.open_stream(call, watch)
         self._all[watch] = None
+        self._of_token[token] += 1
         self.opened_total += 1
         call.answer(WatchOpened(attr.view, attr.inode, attr.mode >> 12, cursor))
         self.resumed(watch)
@@ -355,7 +362,11 @@ class Watches:
         """Remove a watch."""
         self._leave(watch, self.head)
         self._ready.pop(watch, None)
-        self._all.pop(watch, None)
+        if watch in self._all:
+            del self._all[watch]
+            self._of_token[token := watch.caller.token] -= 1
+            if not self._of_token[token]:
+                del self._of_token[token]
 
     def end_all(self, error: NokvError) -> None:
         """End all watches; their clients resume at another node."""

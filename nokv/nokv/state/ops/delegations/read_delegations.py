@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import InvalidArgument
+from nokv.errors import InvalidArgument, NokvError
 from nokv.state.arguments import check_at
 from nokv.state.context import (
     Context,
@@ -23,7 +23,9 @@ from nokv.state.context import (
     root_of,
 )
 from nokv.state.store import keys
+from nokv.state.store.delegations import CLAIMS_MAX, EVERYTHING, Claims
 from nokv.state.store.families import Family
+from nokv.state.store.pinned import Source
 from nokv.state.store.records import Delegation, body_of, decode_inode, is_whiteout
 from nokv.state.store.txn import Txn
 from nokv.state.tree.permissions import X, need
@@ -74,7 +76,7 @@ def _has(row: Delegation, holder: int) -> bool:
     return not row.holders or holder in row.holders
 
 
-def _way_to(txn: Txn, view: int, ino: int) -> tuple[bytes, ...] | None:
+def _way_to(txn: Source, view: int, ino: int) -> tuple[bytes, ...] | None:
     """Return the keys of the names from the root to a directory; None if it has no short path."""
     way: list[bytes] = []
     while (view, ino) != (ROOT_VIEW, ROOT_INODE):
@@ -161,12 +163,28 @@ def _directories_of_writes(txn: Txn) -> Iterator[Place]:
                         yield from ((view, one) for one, _ in names_inside(txn, view, ino))
 
 
-def hold_back(txn: Txn, places: set[Place]) -> None:
+def claims_of_writes(txn: Txn) -> Claims:
+    """Return all that `fenced` compares with delegations."""
+    claims: set[Place | bytes] = {*_directories_of_writes(txn), *txn.written(Family.DENTRY)}
+    return tuple(claims) if len(claims) <= CLAIMS_MAX else EVERYTHING
+
+
+def claims_of_delegation(source: Source, place: Place) -> Claims:
+    """Return the claims that a delegation would have; empty if there is no such directory."""
+    try:
+        check_at(At(*place))
+        resolve_parent(source, Caller(), 0, At(*place))
+        return (*EVERYTHING, place, *(_way_to(source, *place) or ()))
+    except NokvError:
+        return ()
+
+
+def hold_back(txn: Txn, places: set[Place], claims: Claims) -> None:
     """Recall the delegations that an undone command would have changed."""
     rows = txn.delegations.rows
     if fresh := sorted(place for place in places if not rows[place].recalled):
         _recall(txn, fresh)
-    txn.delegations.note_blocked(txn.version, places)
+    txn.delegations.note_blocked(txn.version, places, claims)
 
 
 CHECKS: dict[type, Callable[[Any], None]] = {Delegate: check_delegate}

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -31,9 +32,9 @@ from nokv.state.bodies.deletion_queue import created_of
 from nokv.state.bodies.extents import Hold, holds_of, name_of
 from nokv.state.context import Context, view_of
 from nokv.state.ops.gc.retention import retained_for
-from nokv.state.store import exclusive_bytes, keys
+from nokv.state.store import exclusive_bytes, keys, session_index
 from nokv.state.store.families import Family
-from nokv.state.store.pinned import Shard, Source
+from nokv.state.store.pinned import Rows, Shard, Source
 from nokv.state.store.records import (
     Counters,
     Drop,
@@ -48,6 +49,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.views.flatten import end_origin
 from nokv.types.commands import Collected
+from nokv.types.formats import SESSION_INDEX_FORMAT
 from nokv.types.limits import CHUNKS_MAX
 from nokv.types.reads import DroppedObject, DropReply, DropsReply, GetDrops
 from nokv.types.results import Reaped
@@ -74,16 +76,18 @@ _LAST = b"\xff" * 9
 _Ended = list[tuple[int, list[Hold]]]
 """(chunk index, the holds in it that end)."""
 
+_HasLease = Callable[[tuple[int, ...], int, int], bool]
+
 
 class Guards(msgspec.Struct, frozen=True):
-    """Everything that can keep a hold. Read versions and leases are read once for a page."""
+    """Everything that can keep a hold."""
 
     pins: Callable[[int], tuple[int, ...]]
     """Return the pinned versions of a view, ascending."""
     floor: int
     """The oldest read version of all live sessions; 2^63 - 1 without any."""
-    leases: dict[tuple[int, ...], tuple[int, ...]]
-    """The leased versions, ascending, for each key that `leased` returns."""
+    has_lease: _HasLease
+    """Return whether a key of `leased` has a lease in [born, death)."""
     cluster_ns: int
     restored_version: int = -1
     """The backup's version in a restored volume that is not adopted, else -1. Holds born up to it
@@ -109,7 +113,7 @@ def sessions_of(source: Source, after: int) -> Iterator[tuple[int, Session]]:
             yield session_id, decode_session(row[1])
 
 
-def live_sessions_of(source: Source) -> Iterator[tuple[int, Session]]:
+def live_sessions_of(source: Rows) -> Iterator[tuple[int, Session]]:
     """Yield (id, session) of every session that has not ended, ascending."""
     end = keys.after_prefix(keys.LIVE_PREFIX)
     for key, _ in source.scan(Family.META, keys.LIVE_PREFIX, end):
@@ -119,8 +123,33 @@ def live_sessions_of(source: Source) -> Iterator[tuple[int, Session]]:
         yield session_id, decode_session(value)
 
 
+def leases_in(
+    source: Source, what: tuple[int, ...], state_format: int
+) -> Iterator[tuple[int, Lease]]:
+    """Yield (session, lease) for the leases of a (view,) or (view, inode)."""
+    if state_format >= SESSION_INDEX_FORMAT:
+        return session_index.leases_in(source, what)
+    every = ((number, one) for number, live in live_sessions_of(source) for one in live.leases)
+    return ((number, one) for number, one in every if (one.view, one.inode)[: len(what)] == what)
+
+
 def read_guards(source: Shard) -> Guards:
-    """Read what can keep a hold. Pins are looked up later, view by view."""
+    """Read what can keep a hold. Pins and leases are looked up later, hold by hold."""
+    counters = counters_of(source)
+    if counters.format < SESSION_INDEX_FORMAT:
+        floor, has_lease = _scan_sessions(source)
+    else:
+        floor = session_index.oldest_read_version(source)
+        has_lease = partial(session_index.has_lease, source)
+    origin = source.get(Family.META, keys.ORIGIN)
+    restored_version = -1
+    if origin is not None and not (found := decode_origin(origin)).adopted:
+        restored_version = found.version
+    return Guards(source.pins, floor, has_lease, counters.cluster_ns, restored_version)
+
+
+def _scan_sessions(source: Shard) -> tuple[int, _HasLease]:
+    """Return the oldest read version and the leases of a state without indexes."""
     floor = 2**63 - 1
     leases: dict[tuple[int, ...], list[int]] = {}
     for _, session in live_sessions_of(source):
@@ -128,12 +157,8 @@ def read_guards(source: Shard) -> Guards:
         for lease in session.leases:
             for what in leased(lease):
                 leases.setdefault(what, []).append(lease.version)
-    origin = source.get(Family.META, keys.ORIGIN)
-    restored_version = -1
-    if origin is not None and not (found := decode_origin(origin)).adopted:
-        restored_version = found.version
     versions = {what: tuple(sorted(found)) for what, found in leases.items()}
-    return Guards(source.pins, floor, versions, counters_of(source).cluster_ns, restored_version)
+    return floor, lambda what, born, death: _any_within(versions.get(what, ()), born, death)
 
 
 def leased(lease: Lease) -> tuple[tuple[int, ...], ...]:
@@ -153,20 +178,20 @@ def is_safe(drop: Drop, guards: Guards, grace_ns: int) -> bool:
     if guards.cluster_ns - drop.cluster_ns <= grace_ns:
         return False
     # A flattened view owns everything that its pins show.
-    if not drop.flat and _any_within(guards.pins(drop.view), drop):
+    if not drop.flat and _any_within(guards.pins(drop.view), drop.born, drop.death):
         return False
     return not is_leased(drop, guards)
 
 
 def is_leased(drop: Drop, guards: Guards) -> bool:
     """Whether a lease lies in the hold."""
-    return _any_within(guards.leases.get(leases_of(drop), ()), drop)
+    return guards.has_lease(leases_of(drop), drop.born, drop.death)
 
 
-def _any_within(versions: tuple[int, ...], drop: Drop) -> bool:
-    """Whether one of these ascending versions lies in the hold."""
-    at = bisect_left(versions, drop.born)
-    return at < len(versions) and versions[at] < drop.death
+def _any_within(versions: tuple[int, ...], born: int, death: int) -> bool:
+    """Whether one of these ascending versions lies in [born, death)."""
+    at = bisect_left(versions, born)
+    return at < len(versions) and versions[at] < death
 
 
 def is_history_alone(drop: Drop) -> bool:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nokv.errors import InvalidArgument
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import Context, need_inode, view_of
-from nokv.state.ops.gc.collect_objects import live_sessions_of
+from nokv.state.ops.gc.collect_objects import leases_in
 from nokv.state.ops.names.remove import find_entry, need_directory
 from nokv.state.ops.names.replace_directory import replaced_at
 from nokv.state.ops.views.snapshot_clone import need_reachable
@@ -115,8 +115,8 @@ def make_scope(ctx: Context, op: MakeScope) -> ScopeMade:
 def _has_open_files(txn: Txn, tree: int) -> bool:
     """Whether a session leases a file in a placed directory, which a conversion makes stale."""
     below = {0: False, tree: True}
-    leases = (one for _, session in live_sessions_of(txn) for one in session.leases)
-    return any(not one.view and is_inside(txn, ROOT_VIEW, one.inode, below) for one in leases)
+    leases = leases_in(txn, (ROOT_VIEW,), txn.counters.format)
+    return any(is_inside(txn, ROOT_VIEW, one.inode, below) for _, one in leases)
 
 
 def _assign(ctx: Context, scope: int, view: int) -> None:

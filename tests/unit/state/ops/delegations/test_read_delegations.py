@@ -135,6 +135,9 @@ def test_a_command_recalls_exactly_what_it_changes(name: str) -> None:
     for _ in range(2 if changed else 0):
         assert shard.entry(command)[0].code == Delegated.code
         assert recalled(shard) == {places[path] for path in changed}
+        claims = {one for held in shard.machine.delegations.blocked.values() for one in held.claims}
+        for path, one in places.items():
+            assert claims.isdisjoint(shard.machine.claims_of(one) or ()) == (path not in changed)
         assert len(shard.machine.delegations.recalls) == 1
         assert records(shard) == before
         assert {path for path in places if not is_held(shard, path)} == changed
@@ -344,6 +347,15 @@ RULES = {
         "delegations.behind.get(key, ())",
         "()",
         exactly("renamed ancestor"),
+    ),
+    "claimed names": Rule(
+        read_delegations.claims_of_writes,
+        ", *txn.written(Family.DENTRY)",
+        "",
+        exactly("renamed ancestor"),
+    ),
+    "claimed directory": Rule(
+        read_delegations.claims_of_delegation, " place, ", " ", exactly("create")
     ),
     "one recall": Rule(
         read_delegations.hold_back, " if not rows[place].recalled", "", exactly("create")

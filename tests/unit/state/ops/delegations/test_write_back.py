@@ -228,7 +228,7 @@ def test_a_batch_recalls_readers(held: Held) -> None:
     command = held.command(held.batch(1, held.making(0, c.Create(held.root, b"a", 0o644))))
     (result,) = held.entry(command)
     assert result.code == Delegated.code
-    held.do(EndRecalls(tuple(held.machine.delegations.blocked[result.version])), session=0)
+    held.do(EndRecalls(tuple(held.machine.delegations.blocked[result.version].recalls)), session=0)
     assert len(held.entry(command)[0].value.values) == 1
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 from tests.unit.state.files import GRACE_NS, Files, inline, stored
-from tests.unit.state.shard import at
+from tests.unit.state.shard import Shard, at
 
 from nokv.errors import BodyGone
 from nokv.state.ops.gc import collect_objects
@@ -17,16 +18,19 @@ from nokv.types.commands import (
     Collected,
     Link,
     PublishMode,
+    RaiseFormat,
+    Reap,
     RemoveTree,
     SessionMarks,
     SetAttr,
     Unlink,
     UnpinView,
 )
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DropsReply
 from nokv.types.results import Reaped
-from nokv.types.values import Lease, StoredChunk
+from nokv.types.values import Lease, Marks, StoredChunk
 
 
 @pytest.fixture
@@ -383,13 +387,15 @@ def test_leases_are_judged_by_their_order_as_one_by_one(seed: int) -> None:
     def number() -> int:
         return rng.randrange(3)
 
-    leases = [Lease(number(), number(), number() + 1, rng.randrange(60)) for _ in range(40)]
-    keyed: dict[tuple[int, ...], list[int]] = {}
-    for lease in leases:
-        for key in collect_objects.leased(lease):
-            keyed.setdefault(key, []).append(lease.version)
-    versions = {key: tuple(sorted(found)) for key, found in keyed.items()}
-    guards = collect_objects.Guards(lambda _: (), 2**63 - 1, versions, 10**9)
+    leases = [Lease(number(), number(), number() + 1, rng.randrange(5, 60)) for _ in range(40)]
+    shard = Shard(state_format=rng.choice((22, STATE_FORMAT)))
+    shard.entry(*[shard.command(Reap(1), session=0)] * 60)
+    for order, held in enumerate((leases[:30], leases[10:]), 1):
+        shard.do(SessionMarks((Marks(shard.session, order, 0, 0, tuple(held)),)), session=0)
+    if rng.randrange(2):
+        shard.do(RaiseFormat(STATE_FORMAT), session=0)
+    leases = leases[10:]
+    guards = replace(collect_objects.read_guards(shard.machine._txn.present), floor=2**63 - 1)
     answers = set()
     for _ in range(200):
         born = rng.randrange(60)

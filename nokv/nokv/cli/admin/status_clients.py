@@ -1,0 +1,95 @@
+"""`nokv status --clients`: who is connected, and who sends the most requests."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from nokv import default_cluster
+from nokv.cli import output
+from nokv.cli.connection import admin_secret, find_cluster
+from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.cli.output import table
+
+if TYPE_CHECKING:
+    from nokv.client.cluster.connected import ClientInfo
+
+ROWS_SHOWN: Final = 20
+TEXT_CHARACTERS_MAX: Final = 60
+"""Of a client's own text, so that it cannot widen a whole column."""
+
+
+def show_clients(options: argparse.Namespace) -> int:
+    """Print the clients. Fail if a process did not answer."""
+    from nokv.client.cluster.connected import ask_all, merged
+    from nokv.wire.tls import connect_context
+
+    if options.dir is not None:
+        from nokv.local.folder import ClusterFolder
+
+        options.cluster, options.cluster_id, _ = default_cluster.find_running(options.dir)
+        options.config = ClusterFolder(options.dir).first_path / "node.toml"
+    token = admin_secret(options)
+    cluster, cluster_id = find_cluster(options)
+    clients, missing = merged(asyncio.run(ask_all(cluster, cluster_id, token, connect_context())))
+    if options.json:
+        for one in clients:
+            output.line(one._asdict())
+    elif clients:
+        print(report(clients))
+    elif not missing:
+        print("no client is connected")
+    for text in missing:
+        output.warn(f"the list lacks {output.shown(text)}")
+    return EXIT_FAILED if missing else 0
+
+
+def report(clients: Sequence[ClientInfo]) -> str:
+    """Return tables of the busiest credentials, versions and clients."""
+    parts = []
+    for title, key in (("credential", _credential), ("version", _version)):
+        groups: dict[str, list[ClientInfo]] = defaultdict(list)
+        for one in clients:
+            groups[key(one)].append(one)
+        sums: list[tuple[str, ...]] = [
+            (name, str(len(some)), str(len({one.host for one in some})), f"{_rate(some):.1f}")
+            for name, some in sorted(groups.items(), key=lambda group: -_rate(group[1]))
+        ]
+        parts.append(_top((title, "clients", "hosts", "requests/s"), sums))
+    head = "host", "credential", "version", "nodes", "connected", "requests/s", "program"
+    return "\n\n".join([*parts, _top(head, [_row(one) for one in clients])])
+
+
+def _top(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    more = len(rows) - ROWS_SHOWN
+    return table(head, rows[:ROWS_SHOWN]) + f"\nand {more} more; --json lists all" * (more > 0)
+
+
+def _row(one: ClientInfo) -> tuple[str, ...]:
+    who = one.host, _credential(one), _version(one), ",".join(map(str, one.nodes))
+    return *who, output.duration(one.connected_s), f"{one.requests_per_s:.1f}", _text(one.agent)
+
+
+def _rate(clients: list[ClientInfo]) -> float:
+    return sum(one.requests_per_s for one in clients)
+
+
+def _credential(one: ClientInfo) -> str:
+    parts = (
+        one.certificate and f"certificate {one.certificate}",
+        one.token and f"token {one.token}",
+        "admin secret" * one.is_operator,
+    )
+    return ", ".join(filter(None, parts)) or "none"
+
+
+def _version(one: ClientInfo) -> str:
+    return _text(one.version) or "0.3.0 or older"
+
+
+def _text(text: str) -> str:
+    shown = output.shown(text)
+    return shown if len(shown) <= TEXT_CHARACTERS_MAX else f"{shown[:TEXT_CHARACTERS_MAX]}..."

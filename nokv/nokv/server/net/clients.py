@@ -1,0 +1,155 @@
+"""Knows who is connected to one process, and ends the connections of revoked certificates."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import Any, Final, Protocol
+
+from nokv.errors import InvalidArgument, NokvError, Remedy, TokenRefused
+from nokv.types.certificates import plain_serial
+from nokv.types.values import Caller
+from nokv.wire.clients import ClientsReply, Connected, ListClients
+from nokv.wire.identity import identity_of
+from nokv.wire.rpc import Hello, Role
+
+CLIENTS_A_PAGE: Final = 1000
+
+WINDOW_S: Final = 10.0
+"""A rate covers the present window and the one before it."""
+
+Certificate = tuple[str, str]
+"""Name and serial number. In a revocation, an empty serial number matches all."""
+
+
+class Peer(Protocol):
+    """A connection (`nokv.server.net.rpc.Connection`)."""
+
+    caller: Caller | None
+    greeted: bool
+    rate: Rate
+
+    def dismiss(self, error: NokvError) -> None:
+        """Send an error and close the connection."""
+        ...
+
+
+class Rate:
+    """Counts the requests of a connection, without a timer."""
+
+    __slots__ = ("_before", "_before_last", "_end_s", "began_s", "total")
+
+    def __init__(self, now_s: float) -> None:
+        self.began_s, self._end_s = now_s, now_s + WINDOW_S
+        self.total = self._before = self._before_last = 0
+
+    def add(self, now_s: float, requests: int = 1) -> None:
+        """Count requests."""
+        if now_s >= self._end_s:
+            silent = (now_s - self._end_s) // WINDOW_S
+            self._before_last, self._before = self.total if silent else self._before, self.total
+            self._end_s += (silent + 1) * WINDOW_S
+        self.total += requests
+
+    def per_s(self, now_s: float) -> float:
+        """Return the recent rate."""
+        self.add(now_s, 0)
+        since_s = max(self.began_s, self._end_s - 2 * WINDOW_S)
+        return (self.total - self._before_last) / max(1.0, now_s - since_s)
+
+
+@dataclass(frozen=True, slots=True)
+class _Client:
+    number: int
+    host: str
+    agent: str
+    certificate: Certificate
+    role: int
+
+
+class Clients:
+    """The connections of one process that have sent a hello."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self.revoked: Final[set[Certificate]] = set()
+        self.has_signer = False
+        self._now_s = now_s
+        self._all: dict[Peer, _Client] = {}
+        self._numbers = count(1)
+
+    def enter(self, peer: Peer, hello: Hello, transport: asyncio.BaseTransport | None) -> None:
+        """Record a hello. Raises TokenRefused if the connection's certificate is revoked."""
+        assert transport is not None, "a hello of a closed connection"
+        certificate = _certificate_of(transport.get_extra_info("peercert"))
+        if _matches(certificate, self.revoked):
+            raise _refusal(certificate)
+        host = (transport.get_extra_info("peername") or ("",))[0]
+        number = next(self._numbers)
+        self._all[peer] = _Client(number, host, hello.agent[:255], certificate, hello.role)
+
+    def leave(self, peer: Peer) -> None:
+        """Forget a connection that has ended."""
+        self._all.pop(peer, None)
+
+    def revoke(self, certificates: Collection[Certificate]) -> bool:
+        """Refuse certificates from now on, and end their connections. Return whether any is new."""
+        if new := set(certificates) - self.revoked:
+            self.revoked.update(new)
+            for peer, client in list(self._all.items()):
+                if _matches(client.certificate, new):
+                    peer.dismiss(_refusal(client.certificate))
+        return bool(new)
+
+    def check_other(self, peer: Peer, revoked: Certificate) -> None:
+        """Raise InvalidArgument if an operator would revoke the certificate that they use."""
+        if revoked[0] and _matches(self._all[peer].certificate, [revoked]):
+            message = "this connection uses the certificate {!r}, so it cannot revoke it"
+            hint = "connect with another one; on a node, unset NOKV_TLS_* and use --config"
+            raise InvalidArgument(message, revoked[0], hint=hint)
+
+    def page(self, request: ListClients, asking: Peer) -> ClientsReply:
+        """Answer `ListClients`."""
+        now_s = self._now_s()
+        rows = (
+            _row(peer, client, now_s)
+            for peer, client in self._all.items()
+            if client.number > request.after
+            if client.role != Role.WORKER and peer.greeted and peer is not asking
+        )
+        page = tuple(islice(rows, CLIENTS_A_PAGE))
+        return ClientsReply(page, any(rows), len(self.revoked), self.has_signer)
+
+
+def _row(peer: Peer, client: _Client, now_s: float) -> Connected:
+    grant = None if peer.caller is None else peer.caller.grant
+    return Connected(
+        client.number,
+        client.host,
+        client.agent,
+        *client.certificate,
+        token="" if grant is None else grant.name,
+        is_operator=client.role == Role.ADMIN,
+        connected_s=now_s - peer.rate.began_s,
+        requests=peer.rate.total,
+        requests_per_s=peer.rate.per_s(now_s),
+    )
+
+
+def _certificate_of(certificate: Mapping[str, Any] | None) -> Certificate:
+    """Return name and serial number. A node's name has a slash, so no revocation matches it."""
+    if not certificate:
+        return "", ""
+    _, kind, name = identity_of(certificate)
+    return f"node/{name}" if kind == "node" else name, plain_serial(certificate["serialNumber"])
+
+
+def _matches(certificate: Certificate, revoked: Collection[Certificate]) -> bool:
+    return certificate in revoked or (certificate[0], "") in revoked
+
+
+def _refusal(certificate: Certificate) -> TokenRefused:
+    return TokenRefused(
+        f"the certificate {certificate[0]!r} was revoked", hint=Remedy.NEW_CERTIFICATE
+    )
