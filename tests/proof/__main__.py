@@ -62,6 +62,7 @@ def report(planned: list[Step], left_out: dict[str, list[str]], seed: int) -> No
     for step in planned:
         if len(step.outcomes) > step.has_passed:
             print(f"== {step.name} {', and then '.join(one.value for one in step.outcomes)}")
+            print("".join(f"    | {line[:200]}\n" for line in step.cause), end="")
             print(f"    again: make proof SEED={seed} ONLY={step.name}")
     if needed := [one.name for one in planned if one.is_required and not one.has_passed]:
         print(f"== the proof lacks: {', '.join(needed)}")

@@ -52,6 +52,8 @@ class Step:
     outcomes: list[Outcome] = field(default_factory=list)
     left_out: str = ""
     """Why it did not run."""
+    cause: list[str] = field(default_factory=list)
+    """A few lines of its last failure, for the end of the report."""
 
     @property
     def has_passed(self) -> bool:
@@ -147,6 +149,8 @@ class Runner:
         lines = (run.folder / "log").read_text(errors="replace").splitlines()
         if outcome in (Outcome.WRONG, *UNDECIDED):
             self.has_failed |= outcome == Outcome.WRONG or len(step.outcomes) > 1
+            errors = [line for line in lines[:-3] if line.startswith(("E ", "WARNING", "ERROR"))]
+            step.cause = errors[:6] + lines[-3:]
             shown = [*lines[-LOG_LINES:], f"all output: {run.folder / 'log'}"]
         else:
             shown = [line for line in lines if line.startswith("SKIPPED")] + lines[-1:]

@@ -37,11 +37,12 @@ def runner(tmp_path, monkeypatch):
 
 
 def test_a_wrong_result_ends_everything_at_once(runner, capsys):
-    planned = [step("a", HANG), step("b", "exit 1"), step("c"), step("d")]
+    planned = [step("a", HANG), step("b", "echo E why; seq 9; exit 1"), step("c"), step("d")]
     runner.run(planned[:3], 2)
     runner.run(planned[3:])
     assert [one.outcomes for one in planned] == [[ENDED], [WRONG], [], []]
     assert not is_proved(planned)
+    assert planned[1].cause == ["E why", "7", "8", "9"]
     report(planned, {}, 7)
     assert "make proof SEED=7 ONLY=b" in capsys.readouterr().out
 
