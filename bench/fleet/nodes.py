@@ -44,11 +44,16 @@ def _all(order: Order, label: str, *call: object) -> Figures:
 
 def _overload(cluster: LocalCluster, order: Order, kind: str) -> Figures:
     leader, terms = cluster.leader(), metric(cluster.folder, "nokv_raft_term")
+    order(each, kind, leader)  # a client's first request may have to connect
     best = max(order(repeat, kind, leader, depth, BEST_S)[DONE] for depth in (2, 8, 32)) / BEST_S
-    done = order(offer, kind, leader, 2 * best / PROCESSES, OVERLOAD_S)[DONE]
+    while True:
+        rate = order(offer, kind, leader, 2 * best / PROCESSES, OVERLOAD_S)[DONE] / (OVERLOAD_S / 2)
+        if rate < 1.1 * best:
+            break
+        best = rate  # so the load was less than twice the best
     label = f"twice the best rate of {kind}s"
     yield f"the best rate of {kind}s", "1/s", best
-    yield label, "share of the best", done / (OVERLOAD_S / 2) / best
+    yield label, "share of the best", rate / best
     yield label, "elections", (metric(cluster.folder, "nokv_raft_term") - terms) / 3
     yield from _all(order, f"after the {kind}s, each uses its session", "check")
 
