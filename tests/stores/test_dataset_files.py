@@ -52,8 +52,9 @@ class Job:
     def connect(self, **how):
         return self.stack.enter_context(nokv.connect_sync(self.cluster.addresses, **how))
 
-    def token(self, suffix=""):
-        return self.admin.tokens.create(self.name + suffix, snapshots=self.name, user=1000).secret
+    def token(self, suffix="", clients=100):
+        how = {"snapshots": self.name, "user": 1000, "clients": clients}
+        return self.admin.tokens.create(self.name + suffix, **how).secret
 
     def rank(self, pattern="*", **how):
         fs = self.connect(**how)
@@ -163,6 +164,15 @@ def test_ranks_that_cannot_store_the_manifest_build_their_own(job, monkeypatch):
     job.admin.set_quota(f"/.nokv/token-{label}", size_bytes=1)
     start_machines(job, monkeypatch, token=token)
     assert not job.stored()
+
+
+@long
+def test_holders_of_an_ordinary_token_share_no_manifest(job):
+    token = job.token(clients=None)
+    job.rank(token=token)
+    job.new_machine()
+    assert job.rank(token=token).read([0]) == ITEMS[:1]
+    assert (job.walks, job.stored()) == (2, [])
 
 
 @long

@@ -133,7 +133,8 @@ class Tokens(Part):
             groups: its supplementary groups, by number or name.
             expires_s: seconds until it expires; None: never.
             clients: how many clients may use it at once. The default is the nodes'
-                `auth.clients_max`, 128.
+                `auth.clients_max`, 128. With a number, they also share the manifests of datasets,
+                so they must trust each other.
             share_percent: its part of a shard's time while other clients are active. Above the
                 default of 25, they may keep less than half.
 
@@ -230,7 +231,7 @@ class Tokens(Part):
         return _info(token.caller, places, token.until_cluster_ns, await self._cluster_ns(), own)
 
     async def revoke(self, name: str) -> None:
-        """Revoke a token. Every node closes its connections within two seconds.
+        """Revoke a token. Every node stops serving it within two seconds.
 
         Raises:
             NotFound: it does not exist, or has ended already.

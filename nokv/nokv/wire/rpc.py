@@ -422,6 +422,8 @@ class HelloReply(Lenient, frozen=True, tag=1):
     """The cluster time at which that token expires, or 0."""
     requires_auth: bool = False
     """Whether this node refuses connections that have neither a token nor a certificate."""
+    token_clients: int = 0
+    """The token's own limit of clients, or 0."""
 
 
 class ErrorReply(Lenient, frozen=True, tag=8):

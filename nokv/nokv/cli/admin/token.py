@@ -55,7 +55,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     create.add_argument(
         "--clients", type=count, metavar="N",
         help="how many clients may use it at once; each rank and each loader is one (default: 128,"
-        " or auth.clients_max)",
+        " or auth.clients_max); they then trust each other's manifests of datasets",
     )  # fmt: skip
     create.add_argument(
         "--time-share", type=count, metavar="PERCENT",

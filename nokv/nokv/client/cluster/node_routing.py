@@ -190,6 +190,8 @@ class Router:
         """With a token, once a node has answered: its user and grant."""
         self.token_end_ns = 0
         """The cluster time at which that token expires, or 0."""
+        self.token_clients = 0
+        """That token's own limit of clients, or 0."""
         self.is_lazy = False
         """Whether `KnownCluster` has replaced the first hello. Only a request then connects."""
         self.credential = Credential(token)
@@ -434,6 +436,7 @@ class Router:
             raise WrongCluster(message, hint="give the addresses of one cluster only")
         self.cluster = reply.cluster
         self.caller, self.token_end_ns = reply.caller, reply.token_end_ns
+        self.token_clients = reply.token_clients
         node.connection = connection
         node.failures = 0
         node.rest_until_s = 0.0

@@ -62,7 +62,7 @@ async def load_or_build(
     async with AsyncExitStack() as stack:
         mine = None
         try:
-            if await core.speaks(MANIFEST_FORMAT):
+            if await core.speaks(MANIFEST_FORMAT) and _may_share(core):
                 if core.root:
                     core = await stack.enter_async_context(core.confined_to(()))
                 place = _Place(core, snapshot, key, outdated)
@@ -73,6 +73,11 @@ async def load_or_build(
         except (NokvError, TimeoutError) as error:
             log.warning("this machine lists the dataset by itself: %r", error)
         return await (build() if mine is None else mine.fill(build))
+
+
+def _may_share(core: Core) -> bool:
+    """Return False for a token that is not made for one job: any holder could forge a manifest."""
+    return not core.caller.token or core.router.token_clients > 0
 
 
 class _Place:

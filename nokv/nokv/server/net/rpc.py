@@ -732,8 +732,8 @@ class Connection(asyncio.Protocol):
         assert self._greeting is not None
         (number, reply), self._greeting = self._greeting, None
         self._use, self.caller, self.greeted = use, caller, True
-        end_ns = use.token.until_cluster_ns
-        self._send(number, replace(reply, caller=self.caller, token_end_ns=end_ns))
+        reply = replace(reply, caller=caller, token_clients=use.limits.clients)
+        self._send(number, replace(reply, token_end_ns=use.token.until_cluster_ns))
         self._take_soon()
 
     def suspend(self, error: NokvError) -> None:
