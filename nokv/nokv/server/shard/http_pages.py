@@ -171,6 +171,10 @@ class NodeView:
         out.gauge("nokv_state_history", "Rows of history.", counters.history)
         out.gauge("nokv_state_sessions", "Sessions and tombstones.", counters.sessions)
         out.gauge("nokv_state_store_bytes", "Size of the store's file.", shard.kv.file_bytes())
+        written = shard.port.machine.written().items()
+        rows, sizes = ([(kind, counts[at]) for kind, counts in written] for at in (0, 1))
+        out.counters("nokv_state_written_rows_total", "Rows written or deleted.", "kind", rows)
+        out.counters("nokv_state_written_bytes_total", "Their keys and values.", "kind", sizes)
         if not shard.number:
             text = "Start of the newest complete backup, in seconds since the epoch; 0: no backup."
             out.gauge("nokv_backup_last_seconds", text, self._last_backup_ns() / 1e9)

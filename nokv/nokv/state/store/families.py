@@ -48,3 +48,10 @@ class Family(IntEnum):
 
 REPLICATED = tuple(Family)
 """All families enter the digest."""
+
+KINDS = {
+    **dict.fromkeys((Family.HISTORY, Family.RECLAIM, Family.TOUCHED), "history"),
+    Family.EVENT: "events",
+    Family.SESSION: "results",
+}
+"""The kinds of rows in metrics. The other families are "current"."""

@@ -155,6 +155,8 @@ class Txn:
         self._kv = kv
         self._overlay = _layer()
         self._own = _layer()
+        self.flushed: list[list[int]] = [[0, 0] for _ in _FAMILIES]
+        """For each family, the rows and bytes that `flush` has written. Only metrics read them."""
         self._overlay_order: list[list[bytes]] = [[] for _ in _FAMILIES]
         self._own_order: list[list[bytes]] = [[] for _ in _FAMILIES]
         """The keys of the layers in order, as far as scans have needed them (`_catch_up`)."""
@@ -279,6 +281,9 @@ class Txn:
             overlay = self._overlay[family]
             self.on_work()
             self._kv.write(family, sorted(overlay.items()))
+            written = self.flushed[family]
+            written[0] += len(overlay)
+            written[1] += sum(map(len, overlay)) + sum(map(len, filter(None, overlay.values())))
             overlay.clear()
             self._overlay_order[family].clear()
         if len(self.parents) > PARENTS_MAX:
