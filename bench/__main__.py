@@ -18,6 +18,7 @@
     python -m bench scale --work fsck          time and memory with millions of files
     python -m bench fleet --against DIR        thousands of clients, and a million samples
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
+    python -m bench agent --model NAME --model-url URL --repeats 10    with a language model
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
 
@@ -148,6 +149,14 @@ def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
             parser.error("--round-trip-ms needs root, and the programs ip and cc")
 
 
+def _check_model(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    if given.model or given.model_url:
+        if given.groups != ["agent"]:
+            parser.error("--model is only for the group agent")
+        if not (given.model and (given.model_url or "").startswith(("http://", "https://"))):
+            parser.error("give both --model NAME and --model-url, such as http://localhost:8080/v1")
+
+
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     """Return the options, with the names of `GROUPS` that they select in `groups`."""
     parser = argparse.ArgumentParser(
@@ -184,10 +193,13 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")
     add("--cold", action="store_true", help="drop the page cache before each command of scale")
+    add("--model", metavar="NAME", help="a language model for the group agent")
+    add("--model-url", metavar="URL", help="its OpenAI-compatible API; the key is OPENAI_API_KEY")
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
     _check(parser, given)
+    _check_model(parser, given)
     asked = given.groups or [
         name for name in GROUPS if name not in {"checkpoints", "dlio", "scale", *ALIASES["fleet"]}
     ]
@@ -213,7 +225,16 @@ async def run(given: argparse.Namespace) -> None:
             facts["round_trip_ms"] = network.round_trip_ms()
         works, places = given.work or (), given.place or ()
         bench = Bench(
-            directory, seconds, repeats, facts, builds, works, places, given.charts, given.cold
+            directory,
+            seconds,
+            repeats,
+            facts,
+            builds,
+            works,
+            places,
+            given.charts,
+            given.cold,
+            given.model and (given.model, given.model_url),
         )
         if lines := await group.run(bench):
             measured[name] = lines

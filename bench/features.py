@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+import time
 from contextlib import ExitStack
 
 import nokv
@@ -11,7 +13,7 @@ from bench.agent import grep, index
 from bench.cluster import gc, shards, watch
 from bench.data import fsspec_reads, trees
 from bench.harness.processes import node_pids, shard_pids
-from bench.harness.report import Row, save
+from bench.harness.report import RESULTS, Row, save
 from bench.harness.run import Bench, raw_bucket, store_on
 from bench.harness.workloads import each
 from bench.replication import replication
@@ -40,6 +42,9 @@ async def through_fsspec(bench: Bench) -> None:
 
 async def agent_grep(bench: Bench) -> None:
     """Search files as agents do."""
+    if bench.model:
+        await _asked_by_model(bench, *bench.model)
+        return
     with ExitStack() as stack:
         store = LocalStore(bench.scratch(stack))
         names = [f"grep/{number:05}/0" for number in range(grep.FILES)]
@@ -58,6 +63,25 @@ async def asked(bench: Bench) -> None:
         answers = await agent.ask_all(cluster.addresses, folder)
     agent.show(answers, bench.facts)
     save("agent", bench.facts, agent.rows(answers))
+
+
+async def _asked_by_model(bench: Bench, name: str, url: str) -> None:
+    from bench.agent import model  # the library of the API takes a second to import
+
+    RESULTS.mkdir(exist_ok=True)
+    given, path = model.Model(name, url), RESULTS / time.strftime("agent-%Y%m%d-%H%M%S.jsonl")
+    failure = ""
+    with ExitStack() as stack:
+        async with agent.prepared(bench.cluster(stack, 1).addresses, bench.scratch(stack)) as tasks:
+            print(f"The transcripts go to {path}")
+            try:
+                model.show(
+                    given, await model.ask_all(given, *tasks, bench.repeats, path), bench.repeats
+                )
+            except model.ServerFailed as error:
+                failure = str(error)
+    if failure:
+        sys.exit(failure)
 
 
 async def questions(bench: Bench) -> None:

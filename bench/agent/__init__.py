@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -45,21 +46,29 @@ class Answers(NamedTuple):
     """Tokens of the tools' definitions, by interface."""
 
 
-async def ask_all(addresses: str, cache: Path) -> Answers:
-    """Ask each question in a conversation of its own, and all of them in one."""
+@asynccontextmanager
+async def prepared(
+    addresses: str, cache: Path
+) -> AsyncIterator[tuple[dict[str, Interface], dict[str, Rows]]]:
+    """Publish the runs. Yield the interfaces to them, and the right answers."""
     os.environ["XDG_CACHE_HOME"] = str(cache)
     runs = make_runs(RUNS, seed=7)
-    right = right_answers(runs)
-    asked: list[Asked] = []
     async with nokv.connect(addresses) as fs, Client(make_server(Verbs(fs))) as client:
         await fs.publish("/runs", {name: data for run in runs for name, data in run.files()})
         tools = (await client.list_tools()).tools
         definitions = [tool.model_dump_json(by_alias=True, exclude_none=True) for tool in tools]
         interfaces: dict[str, Interface] = {
-            "nokv mcp": Tools(client, "\n".join(definitions)),
+            "nokv mcp": Tools(client, f"[{','.join(definitions)}]"),
             "tracker": Tracker(runs),
             "one table": WideTable(runs),
         }
+        yield interfaces, right_answers(runs)
+
+
+async def ask_all(addresses: str, cache: Path) -> Answers:
+    """Ask each question in a conversation of its own, and all of them in one."""
+    asked: list[Asked] = []
+    async with prepared(addresses, cache) as (interfaces, right):
         for name, interface in interfaces.items():
             alone = [
                 await _ask(name, interface, right, [question], question) for question in QUESTIONS

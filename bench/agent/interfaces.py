@@ -14,13 +14,27 @@ from mcp.types import TextContent
 from bench.agent.runs import Run
 
 ROWS_MAX: Final = 200
+STEPS_MAX: Final = 500_000_000
+"""Instructions of SQLite after which a model's query is ended."""
+READING: Final = (
+    sqlite3.SQLITE_SELECT,
+    sqlite3.SQLITE_READ,
+    sqlite3.SQLITE_FUNCTION,
+    sqlite3.SQLITE_RECURSIVE,
+)
+
+
+class ToolFailed(Exception):
+    """A tool has answered with an error."""
 
 
 class Interface(Protocol):
     """A set of tools."""
 
     tools: str
-    """Their definitions, which the model reads in each conversation."""
+    """Their definitions as JSON, which the model reads in each conversation."""
+    place: str
+    """Tells the model where the runs are."""
 
     async def call(self, name: str, arguments: dict[str, Any]) -> str:
         """Return the answer of a tool."""
@@ -34,22 +48,27 @@ class Tools:
         tools: the definitions that the server sent.
     """
 
+    place = "Each run is a directory in /runs."
+
     def __init__(self, client: Client, tools: str) -> None:
         self._client = client
         self.tools = tools
 
     async def call(self, name: str, arguments: dict[str, Any]) -> str:
         """Return the answer of a tool."""
+        _check_name(self, name)
         done = await self._client.call_tool(name, arguments)
         (content,) = done.content
         assert isinstance(content, TextContent)
-        assert not done.is_error, content.text
+        if done.is_error:
+            raise ToolFailed(content.text)
         return content.text
 
 
 class Tracker:
     """The tables of an experiment tracker in SQLite, and a search in one log."""
 
+    place = "The runs are in a SQLite database."
     tables: Final = """
         CREATE TABLE runs(run PRIMARY KEY, title, script, status, started, user);
         CREATE TABLE params(run, key, value);
@@ -76,9 +95,12 @@ class Tracker:
     )
 
     def __init__(self, runs: Sequence[Run]) -> None:
-        self._db = sqlite3.connect(":memory:")
+        self._db = sqlite3.connect(":memory:", cached_statements=0)
         self._db.create_function("lines", 2, lambda text, part: json.dumps(_lines(text, part)))
         self._fill(runs)
+        self._db.execute("SELECT * FROM json_each(1), json_tree(1)")  # their first use is a change
+        self._db.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY * (action not in READING))
+        self._db.set_progress_handler(lambda: 1, STEPS_MAX)
 
     def _fill(self, runs: Sequence[Run]) -> None:
         self._db.executescript(self.tables)
@@ -109,6 +131,7 @@ class Tracker:
 
     async def call(self, name: str, arguments: dict[str, Any]) -> str:
         """Return the answer of a tool."""
+        _check_name(self, name)
         if name == "schema":
             found = self._db.execute("SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL")
             return _json([row[0] for row in found])
@@ -153,6 +176,11 @@ class WideTable(Tracker):
         names = list(dict.fromkeys(name for row in rows for name in row))
         self._db.execute(f"CREATE TABLE runs({', '.join(json.dumps(name) for name in names)})")
         self._insert("runs", [tuple(row.get(name) for name in names) for row in rows])
+
+
+def _check_name(interface: Interface, name: str) -> None:
+    if name not in (names := [one["name"] for one in json.loads(interface.tools)]):
+        raise ToolFailed(f"there is no tool {name}; use {', '.join(names)}")
 
 
 def _flat(fields: dict[str, Any], above: str = "") -> dict[str, Any]:

@@ -24,6 +24,16 @@ QUESTIONS: Final = {
     "groups": "By model name and optimizer: how many completed runs of train.py have a val_loss,"
     " and what is the average of their minima?",
 }
+COLUMNS: Final = {
+    "best": "run, minimum, learning_rate, batch_size, size, dirty",
+    "ranking": "run, fidelity, detection_auc, privacy, size",
+    "origin": "run, checkpoint, parameters",
+    "method": "run, detection_auc, method",
+    "stopped": "run, status, size, line",
+    "groups": "model name, optimizer, count, average",
+}
+RANKINGS: Final = ("best", "ranking")
+"""The questions whose rows have an order."""
 
 Rows = list[list[Any]]
 

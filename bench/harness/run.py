@@ -45,6 +45,8 @@ class Bench:
     """The directory for charts; None: draw none."""
     cold: bool = False
     """Whether the group `scale` drops the page cache before each command."""
+    model: tuple[str, str] | None = None
+    """The name and URL of the language model for the group `agent`; None: scripts play it."""
 
     def wants(self, place: str) -> bool:
         """Return whether a column is chosen."""
