@@ -245,14 +245,15 @@ test-kernels: venv
 		tests/posix/test_modes.py $(ARGS)
 
 # The servers that `make test-stores` starts, one after the other.
-SERVERS ?= minio minio-2024 seaweedfs garage ceph
+SERVERS ?= minio minio-2024 seaweedfs garage ceph azurite
 
-## make test-stores  the tests on S3 with each server: SERVERS="minio seaweedfs garage ceph"
+## make test-stores  the tests of buckets with each server: SERVERS="minio garage ceph azurite"
 .PHONY: test-stores
 test-stores: venv
 	@failed=; for server in $(SERVERS); do \
 		echo "== $$server"; \
-		$(BIN)/python -m pytest tests/stores -m s3 --s3-server $$server || failed="$$failed $$server"; \
+		case $$server in azurite) only="--target test-stores";; *) only="-m s3 --s3-server $$server";; esac; \
+		$(BIN)/python -m pytest tests/stores $$only || failed="$$failed $$server"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "failed:$$failed"; exit 1; fi
 

@@ -23,6 +23,7 @@ MARKERS = {
     "csi": "test-csi",
     "console": "test-console",
     "gateway": "test-gateway",
+    "azure": "test-stores",
     "long": "test-long",
 }
 """The markers that take a test out of `make test`, and the target that runs it instead.

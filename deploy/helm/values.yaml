@@ -4,15 +4,15 @@ imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
 bucket:
-  # Where file contents are stored, such as s3://bucket/prefix. Fixed after the first start.
+  # Where file contents are stored: s3://bucket/prefix or az://container/prefix. Fixed after the first start.
   url: ""
-  # The URL of an S3 server other than AWS, and its region. Fixed, too.
+  # The URL of an S3 server other than AWS or of an Azure account, and the region. Fixed, too.
   endpoint: ""
   region: ""
   # The KMS key with which S3 encrypts a new or restored volume. Later: nokv volume encrypt KEY.
   kmsKey: ""
-  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Each key of it becomes a variable,
-  # and a file in /etc/nokv/bucket. Write "" if the pods have a role instead.
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or with AZURE_STORAGE_KEY. Each key of it
+  # becomes a variable, and a file in /etc/nokv/bucket. Write "" if the pods have a role instead.
   secret: null
   # Annotations of the service account of nodes and mounters, such as eks.amazonaws.com/role-arn.
   serviceAccountAnnotations: {}

@@ -11,6 +11,11 @@ from typing import Final
 KEYS_ENV: Final = "NOKV_BUCKET_KEYS"
 """Names such a file or folder, whose `KEY_VARIABLES` a process reads again while it runs."""
 KEY_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+AZURE_KEYS: Final = ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY")
+AZURE_SIGNATURES: Final = ("AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_KEY")
+AZURE_STRING: Final = "AZURE_STORAGE_CONNECTION_STRING"
+AZURE_VARIABLES: Final = (*AZURE_KEYS, *AZURE_SIGNATURES, AZURE_STRING)
+"""The same for Azure, by the names of its command line and of obstore."""
 
 QUOTED: Final = r""" '([^']*)'? | "((?:\\.?|[^"\\])*)"? """
 LINE: Final = rf"""

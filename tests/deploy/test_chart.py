@@ -75,6 +75,19 @@ def test_nokv_accepts_the_commands(values):
         main.parser_of(words[0]).parse_args(words)
 
 
+@pytest.mark.long
+def test_the_pods_of_a_store_on_azure_get_their_identity():
+    values = "bucket.url=az://box/prefix,bucket.secret="
+    assert helm(values).returncode
+    values += ",bucket.endpoint=https://lab1.blob.core.windows.net"
+    test_nokv_accepts_the_commands(values)
+    values += r",bucket.serviceAccountAnnotations.azure\.workload\.identity/client-id=id"
+    for name, pod in pods(objects := render(values)).items():
+        labels = objects[name]["spec"]["template"]["metadata"]["labels"]
+        uses_store = pod.get("serviceAccountName") == "nokv-bucket"
+        assert (labels.get("azure.workload.identity/use") == "true") == uses_store
+
+
 def test_the_console_is_shared_over_tls():
     values = f"{LEAST},console.host=nokv.example.org,console.readOnly=true"
     assert "console.tlsSecret" in helm(values).stderr

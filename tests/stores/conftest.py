@@ -10,10 +10,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from tests.stores.azurite import Azurite
 from tests.stores.servers import SERVERS
 
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
+from nokv.objects.stores.azure import AzureStore
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
 from nokv.objects.stores.open import open_s3
@@ -44,12 +46,27 @@ def shared_s3(
     server.stop()
 
 
+@pytest.fixture(scope="session")
+def shared_azurite(tmp_path_factory):
+    with Azurite(tmp_path_factory.mktemp("azurite")) as server:
+        yield server
+
+
+@pytest.fixture
+def azurite(shared_azurite, monkeypatch):
+    """The emulator, with its key in the environment."""
+    for name, value in shared_azurite.environment.items():
+        monkeypatch.setenv(name, value)
+    return shared_azurite
+
+
 @pytest.fixture(
     params=[
         "local",
         "memory",
         pytest.param("s3", marks=pytest.mark.s3),
         pytest.param("aioboto3", marks=[pytest.mark.s3, pytest.mark.long]),
+        pytest.param("azure", marks=pytest.mark.azure),
     ]
 )
 def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
@@ -62,6 +79,10 @@ def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
     if request.param == "memory":
         memory = MemoryStore()
         return lambda: memory
+    if request.param == "azure":
+        azurite = request.getfixturevalue("azurite")
+        place = {"container": azurite.new_container(), "endpoint": azurite.url}
+        return lambda: RetryingStore(AzureStore(**place, prefix="some/where"))
     server: S3Server = request.getfixturevalue("s3")
     if request.param == "aioboto3":
         request.getfixturevalue("monkeypatch").setenv("NOKV_S3_CLIENT", "aioboto3")

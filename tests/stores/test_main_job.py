@@ -1,7 +1,8 @@
-"""What a volume does in its life, on each S3 server, set up as `docs/guides/s3-servers.md` says."""
+"""What a volume does in its life, on Azurite and on each server of `docs/guides/s3-servers.md`."""
 
 from __future__ import annotations
 
+import asyncio
 import filecmp
 import os
 import random
@@ -21,11 +22,11 @@ from tests.stores.servers import SERVERS
 
 import nokv
 from nokv.local.folder import ClusterFolder
+from nokv.objects.stores.azure import AzureStore
 from nokv.server.datadir import read_identity
-from nokv.testing.s3server import S3Server
 from nokv.types.limits import BLOCK_BYTES
 
-pytestmark = [pytest.mark.s3, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 PAGE = "guides/s3-servers.md"
 FILES = 300
@@ -36,13 +37,17 @@ PATIENCE_S = 180.0
 class Volume:
     """The cluster of an example, and its bucket."""
 
-    def __init__(self, folder: ClusterFolder, server: S3Server) -> None:
+    def __init__(self, folder: ClusterFolder, url: str, endpoint: str, blocks) -> None:
+        # Start the node again with a grace that the test can wait for.
+        run("down", "--dir", folder.path)
+        lines = [f"{name} = {value}\n" for name, value in SETTINGS.items()]
+        self._settings = toml = folder.node_path(1) / "node.toml"
+        toml.write_text("".join(lines) + toml.read_text())
+        run("up", "--dir", folder.path)
         self.addresses = folder.addresses
-        self.place = ("--store", f"s3://{BUCKET}/{PREFIX}", "--endpoint", server.endpoint)
-        self._settings = folder.node_path(1) / "node.toml"
-        self._s3 = botocore.session.get_session().create_client(
-            "s3", endpoint_url=server.endpoint, region_name=server.region
-        )
+        self.place = ("--store", url, "--endpoint", endpoint)
+        self.blocks = blocks
+        """Returns all objects with file contents."""
 
     def nokv(self, *arguments: str | Path) -> str:
         return run(*arguments, cluster=self.addresses)
@@ -51,16 +56,36 @@ class Volume:
         """Run a command that needs the admin secret."""
         return self.nokv(*arguments, "--config", self._settings)
 
-    def blocks(self) -> list[str]:
-        """Return the names of all objects with file contents."""
-        pages = self._s3.get_paginator("list_objects_v2").paginate(
-            Bucket=BUCKET, Prefix=f"{PREFIX}/blocks/"
-        )
-        return [row["Key"] for page in pages for row in page.get("Contents", [])]
+
+@pytest.fixture(
+    params=[
+        pytest.param("on_s3", marks=pytest.mark.s3),
+        pytest.param("on_azure", marks=pytest.mark.azure),
+    ]
+)
+def volume(request):
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
-def volume(
+def on_azure(azurite, tmp_path):
+    def blocks():
+        store = AzureStore(container, prefix=PREFIX, endpoint=azurite.url)
+        return asyncio.run(store.list("blocks/")).objects
+
+    container, path = azurite.new_container(), tmp_path / "cluster"
+    url = f"az://{container}/{PREFIX}"
+    run(
+        "up", "--dir", path, "--free-ports", "--nodes", 1, "--store", url, "--endpoint", azurite.url
+    )
+    try:
+        yield Volume(ClusterFolder(path), url, azurite.url, blocks)
+    finally:
+        run("down", "--dir", path)
+
+
+@pytest.fixture
+def on_s3(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Iterator[Volume]:
     """Run the example of the server as it is written, with free ports."""
@@ -73,13 +98,16 @@ def volume(
     (tmp_path / "policy.json").write_text(policy())
     script = re.sub(r"http://127\.0\.0\.1:\d+", server.endpoint, commands(PAGE, server.title))
     with running(f"{server.tools()}\n{script}", tmp_path, monkeypatch) as folder:
-        # Start the node again with a grace that the test can wait for.
-        run("down", "--dir", folder.path)
-        lines = [f"{name} = {value}\n" for name, value in SETTINGS.items()]
-        toml = folder.node_path(1) / "node.toml"
-        toml.write_text("".join(lines) + toml.read_text())
-        run("up", "--dir", folder.path)
-        yield Volume(folder, server)
+        s3 = botocore.session.get_session().create_client(
+            "s3", endpoint_url=server.endpoint, region_name=server.region
+        )
+
+        def blocks():
+            paginator = s3.get_paginator("list_objects_v2")
+            pages = paginator.paginate(Bucket=BUCKET, Prefix=f"{PREFIX}/blocks/")
+            return [row["Key"] for page in pages for row in page.get("Contents", [])]
+
+        yield Volume(folder, f"s3://{BUCKET}/{PREFIX}", server.endpoint, blocks)
 
 
 def until(condition: Callable[[], object], what: str) -> None:

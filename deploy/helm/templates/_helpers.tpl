@@ -79,3 +79,10 @@ securityContext:
 - {name: NOKV_TLS_CERT, value: /etc/nokv/tls/tls.crt}
 - {name: NOKV_TLS_KEY, value: /etc/nokv/tls/tls.key}
 {{- end -}}
+
+{{- /* Azure gives a workload identity only to pods with this label. */}}
+{{- define "nokv.identityLabel" -}}
+{{- if hasKey .Values.bucket.serviceAccountAnnotations "azure.workload.identity/client-id" -}}
+azure.workload.identity/use: "true"
+{{- end -}}
+{{- end -}}

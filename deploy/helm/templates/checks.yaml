@@ -15,6 +15,9 @@
 {{- else if not .bucket.url -}}
 {{- fail "bucket.url is missing: add --set bucket.url=s3://BUCKET/PREFIX, or external.addresses for a cluster that runs elsewhere" -}}
 {{- end -}}
+{{- if and (hasPrefix "az://" .bucket.url) (not .bucket.endpoint) -}}
+{{- fail "bucket.endpoint is missing: add --set bucket.endpoint=https://ACCOUNT.blob.core.windows.net" -}}
+{{- end -}}
 {{- if kindIs "invalid" .bucket.secret -}}
 {{- fail "bucket.secret is missing: name a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set it to \"\" if the pods have a role" -}}
 {{- end -}}

@@ -20,6 +20,7 @@ spec:
   template:
     metadata:
       labels: {{- include "nokv.labels" $console | nindent 8 }}
+        {{- include "nokv.identityLabel" $ | nindent 8 }}
     spec:
       {{- include "nokv.pod" . | nindent 6 }}
       # Only the operator's visits use the bucket's keys. Tokens get presigned URLs.

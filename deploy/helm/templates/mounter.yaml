@@ -12,6 +12,7 @@ spec:
   template:
     metadata:
       labels: {{- include "nokv.labels" $mounter | nindent 8 }}
+        {{- include "nokv.identityLabel" $ | nindent 8 }}
     spec:
       {{- include "nokv.pod" . | nindent 6 }}
       serviceAccountName: {{ include "nokv.name" . }}-bucket

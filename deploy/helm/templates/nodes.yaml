@@ -72,6 +72,7 @@ spec:
   template:
     metadata:
       labels: {{- include "nokv.labels" $node | nindent 8 }}
+        {{- include "nokv.identityLabel" $ | nindent 8 }}
       annotations:
         checksum/settings: {{ include "nokv.settings" . | sha256sum | quote }}
         {{- with .Values.bucket.secret }} {{- /* so an upgrade also applies its other variables */}}

@@ -176,8 +176,8 @@ def set_kms_key(step: Step, op: SetKmsKey) -> Done:
     """Name the key with which the store encrypts."""
     state = step.state
     is_name = len(op.key) <= 2048 and all("!" <= one <= "~" for one in op.key)
-    is_local = state.volume is not None and state.volume.volume.kind == "local"
-    if step.forest.shard or not is_name or (op.key and is_local):
+    lacks_kms = state.volume is not None and state.volume.volume.kind in ("local", "azure")
+    if step.forest.shard or not is_name or (op.key and lacks_kms):
         message = "no name of a key, no bucket, or not shard 0"
         raise InvalidArgument(message)
     if state.kms_key is None or not op.if_unset:

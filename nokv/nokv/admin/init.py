@@ -53,7 +53,7 @@ class StoreSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     kind: str
-    """'local' or 's3'."""
+    """'local', 's3' or 'azure'."""
     endpoint: str = ""
     """URL of an S3 service; empty for AWS."""
     bucket: str = ""
@@ -232,7 +232,7 @@ def refuse_initialised(data_dir: Path) -> None:
 
 def new_volume(store: StoreSpec) -> Volume:
     """Return a volume with a random id. Raises ConfigError if the store is invalid."""
-    if store.kind not in {"local", "s3"}:
+    if store.kind not in {"local", "s3", "azure"}:
         raise ConfigError(f"unknown store kind {store.kind!r}", hint="use 'local' or 's3'")
     if not store.bucket:
         raise ConfigError("no bucket is given", hint="name a bucket, or a local directory")

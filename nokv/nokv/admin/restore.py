@@ -101,7 +101,7 @@ from nokv.types.commands import (
     Mkdir,
     RemoveTree,
 )
-from nokv.types.encryption import kms_key_flaw
+from nokv.types.encryption import WITHOUT_KMS, kms_key_flaw
 from nokv.types.shards import ListPlaced, Place, PlacedReply, ShardMember
 from nokv.types.sources import Source
 from nokv.types.streams import NEWEST
@@ -466,7 +466,7 @@ def _encrypt(kv: KV, volume: Volume, store: ObjectStore, given: str | None) -> N
     if flaw := kms_key_flaw(given or "", volume.kind):
         raise ConfigError(flaw, hint="correct --kms-key")
     stored = decode_kms_key(kv.get(Family.META, keys.KMS_KEY))
-    key = (stored if given is None and volume.kind != "local" else given) or ""
+    key = (stored if given is None and volume.kind not in WITHOUT_KMS else given) or ""
     if stored is not None:  # otherwise the worker records it
         kv.write(Family.META, [(keys.KMS_KEY, msgspec.msgpack.encode(key))])
     if s3 := _s3(store):

@@ -1,7 +1,7 @@
 """The interface of object stores, which keep immutable objects.
 
-Three implementations pass the same conformance tests: a local directory (`local`), memory
-(`memory`) and S3 (`s3`). `retry` wraps any of them.
+Four implementations pass the same conformance tests: a local directory (`local`), memory
+(`memory`), S3 (`s3`) and Azure (`azure`). `retry` wraps any of them.
 
 Objects are written once and never change. A second `put` of a name is a retry with the same bytes,
 so every operation may be repeated. NoKV does not rely on a store that refuses a second writer of a
@@ -148,6 +148,17 @@ def check_prefix(prefix: str) -> str:
     if prefix:
         check_name(prefix[:-1])
     return prefix
+
+
+def volume_prefix(prefix: str) -> str:
+    """Return a volume's prefix with a slash at its end, or "". Raises InvalidArgument."""
+    try:
+        return check_prefix(prefix.rstrip("/") + "/") if prefix else ""
+    except InvalidArgument:
+        raise InvalidArgument(
+            f"{prefix[:80]!r} cannot be the prefix of a volume",
+            hint="use letters, digits, '.', '_' and '-', and single '/' between them",
+        ) from None
 
 
 AskVolume = Callable[[], Awaitable[VolumeReply]]

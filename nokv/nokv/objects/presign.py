@@ -114,7 +114,9 @@ class Flaws(NamedTuple):
     """Includes `get`."""
 
 
-async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
+async def probe(
+    store: ObjectStore, presigner: Presigner, on_send: Callable[[], None] = lambda: None
+) -> Flaws:
     """Try to violate each limit of a presigned URL, with objects that are deleted afterwards.
 
     Raises:
@@ -124,7 +126,7 @@ async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
     url = presigner.sign("GET", PROBES_PREFIX + "none", {}).url
     # The unread rest of one attempt would make the server refuse the next one.
     http = await asyncio.to_thread(HttpClient, url, presigner.authorities, reuse=False)
-    tries = _Probe(store, presigner, http)
+    tries = _Probe(store, presigner, http, on_send)
 
     async def flaw(find: Callable[[], Awaitable[str]]) -> str:
         try:
@@ -148,7 +150,14 @@ async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
 
 
 class _Probe:
-    def __init__(self, store: ObjectStore, presigner: Presigner, http: HttpClient) -> None:
+    def __init__(
+        self,
+        store: ObjectStore,
+        presigner: Presigner,
+        http: HttpClient,
+        on_send: Callable[[], None],
+    ) -> None:
+        self._on_send = on_send
         self._store = store
         self._presigner = presigner
         self._http = http
@@ -175,6 +184,7 @@ class _Probe:
             yield await asyncio.shield(end)
 
         async def send() -> Answer:
+            self._on_send()
             body = data if rest is None else stalled(rest)
             return await self._http.send("PUT" if data else "GET", address.url, headers, body)
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from nokv.types.formats import KMS_FORMAT
 from nokv.types.values import Strict
+
+WITHOUT_KMS: Final = {"local": "a directory", "azure": "on Azure"}
 
 
 class SetKmsKey(Strict, frozen=True, tag=108):
@@ -22,8 +24,8 @@ class SetKmsKey(Strict, frozen=True, tag=108):
 
 def kms_key_flaw(key: str, store_kind: str) -> str:
     """Return why a store cannot use this name of a key; empty if it can."""
-    if key and store_kind == "local":
-        return "a KMS key needs a store on S3, but this one is a directory"
+    if key and store_kind in WITHOUT_KMS:
+        return f"a KMS key needs a store on S3, but this one is {WITHOUT_KMS[store_kind]}"
     if not re.fullmatch(r"[!-~]{0,2048}", key):
         return "the name of a KMS key has at most 2,048 printable ASCII characters, without spaces"
     return ""

@@ -1,4 +1,4 @@
-"""`nokv doctor`: check this machine, a node's configuration and a cluster."""
+"""`nokv doctor`: check this machine, a node's configuration and a cluster, or a bucket."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from nokv import default_cluster
 from nokv.cli import output
+from nokv.cli.admin.up_down import add_kms_key, add_store, new_store
 from nokv.cli.arguments import add_cluster, add_flag
 from nokv.cli.connection import node_token, use_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.errors import NokvError
+from nokv.errors import NokvError, UsageError
 
 if TYPE_CHECKING:
     from nokv.cli.admin.doctor_local import Finding
@@ -35,6 +36,12 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--dir", type=Path, metavar="DIR", help="measure the disk of this directory"
     )
+    add_store(parser, "check only this bucket: s3://bucket/prefix or az://container/prefix")
+    add_kms_key(parser)
+    add_flag(
+        parser, "--thorough",
+        "check all that NoKV assumes of that bucket, with about 1,400 requests and 70 MiB each way",
+    )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object per finding")
     parser.set_defaults(run=_doctor)
 
@@ -52,6 +59,26 @@ def _doctor(options: argparse.Namespace) -> int:
             print(f"      {finding.advice}")
         sys.stdout.flush()
 
+    if options.store:
+        _check_store(options, on_finding)
+    elif options.thorough or options.endpoint or options.region or options.kms_key:
+        raise UsageError("--store is missing", hint="add --store s3://bucket/prefix")
+    else:
+        _check_installation(options, on_finding)
+    return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
+
+
+def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
+    import asyncio
+
+    from nokv.cli.admin import doctor_store
+
+    if options.config or options.dir:
+        raise UsageError("--store checks only the bucket", hint="leave out --config and --dir")
+    asyncio.run(doctor_store.run(new_store(options), on_finding, is_thorough=options.thorough))
+
+
+def _check_installation(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
     from nokv.cli.admin import doctor_cluster, doctor_local
 
     for finding in doctor_local.machine():
@@ -86,7 +113,6 @@ def _doctor(options: argparse.Namespace) -> int:
         _check_default_cluster(on_finding)
     elif config is not None:
         _check_cluster_of(config, on_finding)
-    return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
 
 
 def _cluster_id(config: NodeConfig) -> str:

@@ -63,6 +63,7 @@ ENDING_S: Final = 2.0
 """How long the last process of a stopped node may still hold its data directory."""
 SHIP_S: Final = 10.0
 """How long `down` waits for continuous backup."""
+STORE_FORMS: Final = "local:/directory, s3://bucket/prefix or az://container/prefix"
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _started: Final[dict[tuple[Path, int], subprocess.Popen[bytes]]] = {}
@@ -74,13 +75,14 @@ Keeping the objects avoids ResourceWarnings. If a program calls `up` and `down` 
 
 
 def parse_store(text: str, endpoint: str = "", region: str = "") -> Store:
-    """Return the store for `local:/directory` or `s3://bucket/prefix`; for '' the default one.
+    """Return the store that `--store` names; for '' the default one.
 
     Without `endpoint`, the AWS settings of this process may name one. They may also ask for
     virtual-hosted addresses, which the endpoint then records.
 
     Raises:
-        ConfigError: the text has neither form.
+        ConfigError: the text names no store.
+        InvalidArgument: a container or its endpoint is invalid.
     """
     from nokv.local.folder import Store, lasting_path
     from nokv.server.config import full_path
@@ -90,12 +92,18 @@ def parse_store(text: str, endpoint: str = "", region: str = "") -> Store:
     if text.startswith("local:"):
         directory = full_path(text.removeprefix("local:"), "--store local:")
         return Store("local", str(lasting_path(Path(directory))))
-    bucket, _, prefix = text.removeprefix("s3://").partition("/")
+    bucket, _, prefix = text.partition("://")[2].partition("/")
+    prefix = prefix.strip("/") and prefix.strip("/") + "/"
+    if text.startswith("az://"):
+        from nokv.objects.azure.settings import account_of, check_container
+        from nokv.objects.interface import volume_prefix
+
+        account_of(endpoint := endpoint.strip().rstrip("/"))
+        return Store("azure", check_container(bucket), endpoint, volume_prefix(prefix))
     if text.startswith("s3://") and bucket:
         from nokv.objects.s3.bucket_urls import with_bucket
         from nokv.objects.s3.settings import AwsSettings
 
-        prefix = prefix.strip("/")
         try:
             settings = AwsSettings()
         except ObjectStoreError:
@@ -105,22 +113,23 @@ def parse_store(text: str, endpoint: str = "", region: str = "") -> Store:
             endpoint = endpoint or settings.endpoint
             if settings.wants_virtual_hosts:
                 endpoint = with_bucket(endpoint, bucket)
-        return Store("s3", bucket, endpoint, f"{prefix}/" if prefix else "", region)
-    raise ConfigError(
-        f"invalid store: {text!r}", hint="write local:/directory or s3://bucket/prefix"
-    )
+        return Store("s3", bucket, endpoint, prefix, region)
+    raise ConfigError(f"invalid store: {text!r}", hint=f"write {STORE_FORMS}")
 
 
-def add_store(parser: argparse.ArgumentParser) -> None:
+def add_store(parser: argparse.ArgumentParser, text: str = "") -> None:
     """Add the options that select an object store."""
     parser.add_argument(
         "--store",
         default="",
         metavar="STORE",
-        help="local:/directory or s3://bucket/prefix; a new local directory is closed to other"
+        help=text
+        or f"{STORE_FORMS}; a new local directory is closed to other"
         " users of this machine: chmod 755 lets them read file bodies",
     )
-    parser.add_argument("--endpoint", default="", help="URL of an S3-compatible service")
+    parser.add_argument(
+        "--endpoint", default="", help="URL of an S3-compatible service, or of an Azure account"
+    )
     parser.add_argument("--region", default="", help="region of the bucket")
 
 
@@ -759,7 +768,7 @@ def _place(store: Store) -> str:
     if store.kind == "local":
         return f"local:{store.bucket}"
     at = f" at {store.endpoint}" if store.endpoint else ""
-    return f"s3://{store.bucket}/{store.prefix}{at}"
+    return f"{'az' if store.kind == 'azure' else 's3'}://{store.bucket}/{store.prefix}{at}"
 
 
 def _stopped(stopped: int, nodes: int, path: Path) -> str:

@@ -35,7 +35,7 @@ from nokv.cli.paths import new_path
 from nokv.errors import ConfigError, NotFound, Stale, Unavailable, UsageError, quoted
 from nokv.types.values import At, Caller
 from nokv.user_folders import home
-from nokv.variables import KEY_VARIABLES, KEYS_ENV, read_variables
+from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
 
 if TYPE_CHECKING:
     from nokv.mounts import Mounted
@@ -347,8 +347,9 @@ def _read_environment(path: Path) -> None:
     found = read_variables(path, warn)
     for key, value in found.items():
         os.environ.setdefault(key, value)
-    has_keys = all(found.get(name) == os.environ.get(name) for name in KEY_VARIABLES)
-    if has_keys and KEY_VARIABLES[0] in found:
+    names = *KEY_VARIABLES, *(found.keys() & AZURE_VARIABLES)
+    has_keys = all(found.get(name) == os.environ.get(name) for name in names)
+    if has_keys and found.keys() & {KEY_VARIABLES[0], *AZURE_VARIABLES}:
         os.environ.setdefault(KEYS_ENV, str(path))
 
 

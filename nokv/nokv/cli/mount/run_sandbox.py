@@ -14,7 +14,7 @@ from nokv import default_cluster
 from nokv.cli.arguments import add_flag, filled
 from nokv.errors import ConfigError, InvalidArgument, UsageError
 from nokv.user_folders import user_folder
-from nokv.variables import KEY_VARIABLES, KEYS_ENV
+from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV
 
 if TYPE_CHECKING:
     from nokv.client.inner import Core
@@ -27,8 +27,16 @@ SECRETS: Final = ("NOKV_TOKEN", "NOKV_CLUSTER_TOKEN")
 SECRET_FILES: Final = (
     *("NOKV_TOKEN_FILE", "NOKV_TLS_KEY", KEYS_ENV, "AWS_SHARED_CREDENTIALS_FILE"),
     *("AWS_CONFIG_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+    "AZURE_FEDERATED_TOKEN_FILE",
 )
 """The variables that contain credentials, and those that name files with them."""
+STORE_SECRETS: Final = {
+    "s3": KEY_VARIABLES,
+    "azure": (
+        *(*AZURE_VARIABLES, "AZURE_STORAGE_MASTER_KEY", "AZURE_STORAGE_TOKEN"),
+        *("AZURE_CLIENT_SECRET", "AZURE_STORAGE_CLIENT_SECRET"),
+    ),
+}
 
 
 def add_sandbox(parser: argparse._ActionsContainer) -> None:
@@ -83,13 +91,13 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
     from nokv.mounts import FILESYSTEM, mount_table
     from nokv_fuse.sandbox.files import Files
 
-    uses_keys = core.volume.kind == "s3" and not core.caller.token
+    keys = () if core.caller.token else STORE_SECRETS.get(core.volume.kind, ())
     for name in options.env:
-        if name in SECRETS or (uses_keys and name in KEY_VARIABLES):
+        if name in SECRETS or name in keys:
             message = f"--env {name} would give the command a credential of the cluster"
             raise UsageError(message, hint="leave it out: the copy works without it")
     protected = {_real(one): "which is for the state of NoKV" for one in _state_folders(core)}
-    for one in map(_real, filter(None, ["~/.aws", *map(os.environ.get, SECRET_FILES)])):
+    for one in map(_real, filter(None, ["~/.aws", "~/.azure", *map(os.environ.get, SECRET_FILES)])):
         if one.is_relative_to(copy) and one.exists():
             raise UsageError(f"the copy would contain the credentials in {one}", hint="move them")
         protected[one] = "which is for credentials"

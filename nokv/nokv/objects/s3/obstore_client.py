@@ -66,6 +66,7 @@ class S3Client:
         self.anonymous = anonymous
         self._opening = asyncio.Lock()
         self._in_flight = LockSharing()
+        self.requests = 0
         self.kms_key = ""
         """The key with which the server encrypts new objects; "" for the default."""
         self._no_credentials: ObjectStoreError | None = None
@@ -102,6 +103,7 @@ class S3Client:
         for last in (False, False, True):
             client = self._clients.get(use) or await self._open(use)
             region, renewals = self.region, self._renewals
+            self.requests += 1
             try:
                 with self._in_flight:
                     result = await request(client)

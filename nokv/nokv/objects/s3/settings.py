@@ -205,6 +205,11 @@ class AwsSettings:
         section = self._session.get_scoped_config().get("s3")
         return isinstance(section, dict) and section.get("addressing_style") == "virtual"
 
+    @property
+    def last_keys(self) -> Keys | None:
+        """The credentials that were found last, however old they are."""
+        return self._keys
+
     def authorities(self) -> bytes:
         """Return the certificates of private authorities as PEM; b"" if none is configured."""
         path = (self._session.get_config_variable("ca_bundle") or "").strip()

@@ -12,9 +12,10 @@ from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
 
 if TYPE_CHECKING:
+    from nokv.objects.stores.azure import AzureStore
     from nokv.objects.stores.s3 import S3Store
 
-KINDS = ("local", "s3", "memory")
+KINDS = ("local", "s3", "azure", "memory")
 S3_CLIENT_ENV = "NOKV_S3_CLIENT"
 
 
@@ -28,7 +29,7 @@ class Location(Protocol):
 
     @property
     def endpoint(self) -> str:
-        """URL of an S3-compatible server; "" for AWS."""
+        """URL of an S3-compatible server or of an Azure account; "" for AWS."""
         ...
 
     @property
@@ -68,7 +69,7 @@ def open_store(
 
 def open_plain(
     location: Location, *, kms_key: str = "", ask: AskVolume | None = None
-) -> LocalStore | MemoryStore | S3Store:
+) -> LocalStore | MemoryStore | S3Store | AzureStore:
     """Return what `open_store` does, without deadlines and retries."""
     if location.kind == "local":
         return LocalStore(location.bucket)
@@ -83,6 +84,10 @@ def open_plain(
         )
         store.kms_key, store.ask_volume = kms_key, ask
         return store
+    if location.kind == "azure":
+        from nokv.objects.stores.azure import AzureStore
+
+        return AzureStore(location.bucket, prefix=location.prefix, endpoint=location.endpoint)
     raise ConfigError(
         f"unknown kind of object store: {location.kind!r}", hint=f"use one of {KINDS}"
     )

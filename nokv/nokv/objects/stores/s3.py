@@ -9,12 +9,10 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from nokv.errors import (
-    InvalidArgument,
     ObjectCorrupt,
     ObjectMissing,
     ObjectStoreDenied,
@@ -30,13 +28,15 @@ from nokv.objects.interface import (
     Page,
     check_name,
     check_prefix,
+    volume_prefix,
 )
-from nokv.objects.layout import BLOCKS_PREFIX, STREAMS_PREFIX
+from nokv.objects.layout import BLOCKS_PREFIX
 from nokv.objects.s3.bucket_urls import BUCKET_MARK, server_url
 from nokv.objects.s3.errors import answer_in
 from nokv.objects.s3.obstore_client import S3Client, Use
 from nokv.objects.s3.settings import REGION_DEFAULT, Keys
 from nokv.objects.stores.memory import exact_range
+from nokv.objects.stores.paging import Listings, info_of
 
 if TYPE_CHECKING:
     from obstore.store import S3Store as Obstore
@@ -49,8 +49,6 @@ T = TypeVar("T")
 
 LISTING = re.compile(rb"<(\w+:)?List")
 """Distinguishes a listing from other documents."""
-LISTINGS_MAX = 8
-"""Unfinished listings that are remembered."""
 SINGLE_DELETIONS_MAX = 32
 """Requests at a time on servers without bulk deletion."""
 SKIPS_MAX = 64
@@ -71,6 +69,10 @@ class _Feature:
     def __init__(self, skips: int = 0) -> None:
         self._first = self._next = skips
         self._left = 0
+
+    @property
+    def was_refused(self) -> bool:
+        return self._next != self._first
 
     def should_try(self) -> bool:
         """Count a request, and return whether it should use the feature."""
@@ -110,27 +112,30 @@ class S3Store(S3Client):
         region: str = "",
     ) -> None:
         super().__init__(bucket, endpoint, region)
-        try:
-            self._prefix = check_prefix(prefix.rstrip("/") + "/") if prefix else ""
-        except InvalidArgument:
-            raise InvalidArgument(
-                f"{prefix[:80]!r} cannot be the prefix of a volume",
-                hint="use letters, digits, '.', '_' and '-', and single '/' between them",
-            ) from None
+        self._prefix = volume_prefix(prefix)
         self._ranges = (_Feature(), _Feature())
         """Status 206 for a ranged GET, which obstore requires; otherwise whole objects are read.
 
         Some servers never send it (rclone 1.75, older gofakes3). Others omit it if the range covers
         the object, so ranges from offset 0 count separately."""
         self._bulk_deletion = _Feature(skips=1)
-        self._listings: dict[tuple[str, str, int], _Untyped] = {}
-        """Unfinished listings by prefix, last name and size of a page."""
+        self._listings = Listings(self._prefix)
         self._http: HttpClient | None = None
         """The connections for listings."""
         self.ask_volume: AskVolume | None = None
         """Reads the volume's record, whose KMS key an operator may change at any time."""
         self._asked_s = -math.inf
         self._asking = asyncio.Lock()
+
+    @property
+    def lacks_ranges(self) -> bool:
+        """Whether the server has sent a whole object for the last range that it was asked for."""
+        return self._ranges[0].was_refused
+
+    @property
+    def lacks_bulk_deletion(self) -> bool:
+        """Whether the server has refused the last DeleteObjects."""
+        return self._bulk_deletion.was_refused
 
     def use_kms_key(self, key: str) -> None:
         """Encrypt further objects with this key."""
@@ -235,7 +240,7 @@ class S3Store(S3Client):
         """Return an object's size and time."""
         key = self.key_of(name)
         found = await self._find("head", name, lambda client: self._head(client, key))
-        return ObjectInfo(name, found["size"], _ns(found["last_modified"]))
+        return info_of(name, found)
 
     async def _head(self, client: Obstore, key: str) -> _Untyped:
         return await self._obstore.head_async(client, key)
@@ -264,7 +269,10 @@ class S3Store(S3Client):
         """Return a page of object names."""
         check_prefix(prefix)
         assert 1 <= limit <= LIST_NAMES_MAX
-        request = functools.partial(self._page, prefix=prefix, after=after, limit=limit)
+
+        def request(client: Obstore) -> Awaitable[Page]:
+            return self._listings.page(functools.partial(self._pages, client), prefix, after, limit)
+
         return await self._ask("list", prefix, request)
 
     async def _sends_listings(self, client: Obstore) -> bool:
@@ -278,58 +286,6 @@ class S3Store(S3Client):
         if found.range[1] > OBJECT_BYTES_MAX:
             return False
         return LISTING.search(bytes(await found.bytes_async())) is not None
-
-    async def _page(self, client: Obstore, prefix: str, after: str, limit: int) -> Page:
-        """Send ListObjectsV2, and again with the continuation token while there are no names.
-
-        The next page continues this listing. MinIO omits `a-b/x` from a listing that starts after
-        `a/x`, so only those of blocks and streams start in the middle: they lack such neighbours.
-        """
-        listing = self._listings.pop((prefix, after, limit), None)
-        if listing is None:
-            start = after if prefix.startswith((BLOCKS_PREFIX, STREAMS_PREFIX)) else ""
-            if not prefix.endswith("/"):
-                start = max(start, prefix[:-1])
-            if start.endswith("/"):
-                start += "!"  # SeaweedFS would skip the folder; "!" sorts before all names
-            folder = (self._prefix + prefix).rpartition("/")[0]
-            listing = self._listing(client, folder, start and self._prefix + start, limit)
-        else:
-            after = ""
-        async for rows in listing:
-            found = [
-                ObjectInfo(
-                    row["path"].removeprefix(self._prefix), row["size"], _ns(row["last_modified"])
-                )
-                for row in rows
-            ]
-            last = found[-1]
-            if after in (names := [info.name for info in found]):
-                del found[: names.index(after) + 1]
-                after = ""  # not all servers sort by bytes, but all that follows is new
-            found = [info for info in found if info.name > after]
-            mine = tuple(info for info in found if info.name.startswith(prefix))
-            if mine or (found and last.name > prefix):
-                more = len(rows) == limit and mine[-1:] == (last,)
-                if more:
-                    self._listings[prefix, last.name, limit] = listing
-                    if len(self._listings) > LISTINGS_MAX:
-                        del self._listings[next(iter(self._listings))]
-                return Page(mine, more=more)
-        return Page((), more=False)
-
-    async def _listing(
-        self, client: Obstore, folder: str, after: str, limit: int
-    ) -> AsyncIterator[_Untyped]:
-        """Yield lists of `limit` rows, without folder markers. The last may be shorter."""
-        rows: list[_Untyped] = []
-        async for page in self._pages(client, folder and f"{folder}/", after):
-            rows += (row for row in page if not row["path"].endswith("/"))
-            while len(rows) >= limit:
-                yield rows[:limit]
-                del rows[:limit]
-        if rows:
-            yield rows
 
     async def _pages(self, _: Obstore, prefix: str, after: str, /) -> AsyncIterator[_Untyped]:
         """Yield the rows of each answer."""
@@ -475,7 +431,7 @@ class S3Store(S3Client):
     async def close(self) -> None:
         """Close the connections."""
         self._clients = {}
-        self._listings = {}
+        self._listings = Listings(self._prefix)
         http, self._http = self._http, None
         if http is not None:
             await http.close()
@@ -496,8 +452,3 @@ class S3Store(S3Client):
     def url_of(self, name: str) -> str:
         """Return an object's URL. It is right after a request that the server accepted."""
         return f"{self._url('objects')}/{self.key_of(name)}"
-
-
-def _ns(moment: datetime) -> int:
-    """Return the exact number of ns since 1970."""
-    return (moment - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1) * 1_000

@@ -20,6 +20,7 @@ from nokv.errors import (
 from nokv.objects.interface import Data
 from nokv.objects.layout import PROBES_PREFIX, verify
 from nokv.objects.retry import RetryingStore, RetryPolicy
+from nokv.objects.stores.azure import AzureStore
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
 from nokv.objects.stores.s3 import S3Store
@@ -55,7 +56,7 @@ class SignerStore:
     """Await `open` before each use. Requests are not retried, because clients do that."""
 
     def __init__(
-        self, store: LocalStore | MemoryStore | S3Store, volume: str, grace_s: float
+        self, store: LocalStore | MemoryStore | S3Store | AzureStore, volume: str, grace_s: float
     ) -> None:
         self._store = store
         self._volume = volume
@@ -108,7 +109,7 @@ class SignerStore:
             await await_volume(patient, self._volume, CLAIM_S)
         try:
             verdict = await self._try_s3(store, patient) if isinstance(store, S3Store) else ""
-            self.is_conditional = self.puts is not None or await self._has_links(patient)
+            self.is_conditional = self.puts is not None or await self._can_create(patient)
         except Exception as error:  # noqa: BLE001 - a store that fails the probe may still be read
             verdict = f"this node could not probe the store for tokens: {error}"
             if isinstance(error, ObjectStoreUnavailable):
@@ -135,17 +136,19 @@ class SignerStore:
         what = "all bytes" if flaws.get else "the uploads"
         return flaws.put and f"this node proxies {what} of tokens, because the store {flaws.put}"
 
-    async def _has_links(self, patient: RetryingStore) -> bool:
-        """Return whether the store is a directory in which `create` works."""
-        if not isinstance(self._store, LocalStore):
+    async def _can_create(self, patient: RetryingStore) -> bool:
+        """Return whether `create` works in a directory or a container."""
+        if not isinstance(self._store, LocalStore | AzureStore):
             return False
         name = PROBES_PREFIX + secrets.token_hex(16)
         try:
-            await self._store.create(name, b"")
+            await self._store.create(name, b"1")
+            await self._store.create(name, b"2")
+            return await patient.get(name) == b"1"
         except ObjectStoreError:
             return False
-        await patient.delete([name])
-        return True
+        finally:
+            await patient.delete([name])
 
     async def get(self, name: str, found: StoredObject, offset: int, length: int) -> Data:
         """Return bytes of an object, unverified."""

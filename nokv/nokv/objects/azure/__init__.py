@@ -1,0 +1,1 @@
+"""What the store on Azure Blob Storage needs: its settings and errors."""

@@ -1,0 +1,89 @@
+"""What the emulator cannot show of Azure: the names of its hosts, and some of its answers."""
+
+import asyncio
+
+import pytest
+from tests.unit.objects.s3_mock import Answer, error, s3_mock
+
+from nokv.errors import (
+    InvalidArgument,
+    ObjectMissing,
+    ObjectStoreDenied,
+    ObjectStoreError,
+    ObjectStoreUnavailable,
+    ObjectUnreadable,
+)
+from nokv.objects.azure.settings import account_of
+from nokv.objects.stores.azure import AzureStore
+
+
+@pytest.fixture(autouse=True)
+def _key(monkeypatch):
+    monkeypatch.setenv("AZURE_STORAGE_KEY", "a2V5")
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "lab1.blob.core.windows.net/",
+        "lab1.z12.blob.storage.azure.net",
+        "lab1.blob.core.chinacloudapi.cn",
+        "[::1]:10000/lab1",
+    ],
+)
+def test_the_endpoint_names_the_account(rest):
+    assert account_of(f"https://{rest}") == "lab1"
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "lab1.blob.core.windows.net/container",
+        "lab1.blob.core.windows.net/?sig=secret",
+        "lab1.dfs.core.windows.net",
+        "onelake.blob.fabric.microsoft.com",
+        "localhost:10000",
+    ],
+)
+def test_other_endpoints_are_refused(rest):
+    with pytest.raises(InvalidArgument) as raised:
+        account_of(f"https://{rest}")
+    assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "code", "kind"),
+    [
+        ("get", 404, "BlobNotFound", ObjectMissing),
+        ("head", 404, "", ObjectStoreError),
+        ("get", 409, "BlobArchived", ObjectUnreadable),
+        ("get", 503, "ServerBusy", ObjectStoreUnavailable),
+        ("get", 403, "AuthorizationPermissionMismatch", ObjectStoreDenied),
+        ("create", 409, "ContainerBeingDeleted", ObjectStoreError),
+        ("create", 412, "LeaseIdMissing", ObjectStoreError),
+    ],
+)
+def test_answers_become_typed_errors(method, status, code, kind):
+    with s3_mock(lambda _: error(status, code)) as mock:
+        call = getattr(AzureStore("box", endpoint=f"{mock.url}/lab1"), method)
+        with pytest.raises(ObjectStoreError) as raised:
+            asyncio.run(call("a", b"") if method == "create" else call("a"))
+    assert type(raised.value) is kind
+
+
+def test_an_account_with_real_directories_is_refused():
+    directory = Answer(200, headers={"x-ms-resource-type": "directory"})
+    with s3_mock() as mock:
+        asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").ensure_bucket())
+        mock.rules.append(lambda request: directory if request.key == "box/probes" else None)
+        with pytest.raises(ObjectStoreError):
+            asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").ensure_bucket())
+
+
+def test_without_a_key_it_uses_the_identity_of_the_machine(monkeypatch):
+    token = Answer(200, b'{"access_token": "granted", "expires_on": "4000000000"}')
+    with s3_mock(lambda request: token if request.bucket == "identity" else None) as mock:
+        monkeypatch.setenv("AZURE_MSI_ENDPOINT", f"{mock.url}/identity")
+        monkeypatch.delenv("AZURE_STORAGE_KEY")
+        asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").put("a", b""))
+    assert mock.seen[-1].headers["authorization"] == "Bearer granted"
