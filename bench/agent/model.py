@@ -85,6 +85,8 @@ def show(model: Model, found: Mapping[str, list[Transcript]], repeats: int) -> N
     ]
     title = f"{len(QUESTIONS)} questions, each in a conversation of its own"
     print_table(title, {"model": model.name, "turns": repeats}, ["mean", *found], rows)
+    if errors := [one.error for talks in found.values() for one in talks if one.error]:
+        print(f"{len(errors)} conversations ended without an answer, such as: {errors[0]}")
     if not any(one.right for talks in found.values() for one in talks):
         print("The model has solved no task, so these figures do not compare the interfaces.")
 

@@ -70,6 +70,8 @@ def mock(monkeypatch):
     """A server without flaws, except that it checks no signatures. Its pages have ten names."""
 
     def serve(request):
+        if "versioning" in request.query:
+            return Answer(200, b"<VersioningConfiguration/>")
         if "lifecycle" in request.query:
             return error(404, "NoSuchLifecycleConfiguration")
         if request.operation == "ListObjectsV2":
@@ -137,6 +139,7 @@ def move(to):
 
 
 GET, PUT, LIST, DELETE = "GetObject", "PutObject", "ListObjectsV2", "DeleteObjects"
+VERSIONED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 FAILURES = [
     ("lifecycle rules", rule("<Expiration><Days>30</Days></Expiration>")),
     ("lifecycle rules", move("GLACIER")),
@@ -153,6 +156,7 @@ FAILURES = [
     ("throughput", on(PUT, "large/", lambda *_: error(413, "EntityTooLarge"))),
 ]
 WARNINGS = [
+    ("versioning", on(LIST, "versioning", lambda *_: Answer(200, VERSIONED))),
     ("ranges", on(GET, "ranges", lambda r, o: Answer(200, o[r.key]))),
     ("conditional writes", on(PUT, "", overwrite)),
     ("conditional writes", on(PUT, "once", lambda *_: error(501, "NotImplemented"))),
@@ -182,6 +186,12 @@ def test_it_counts_its_requests_and_notices_an_ignored_key_or_signature(doctor, 
     count = int(re.search(r"\d+", found["requests"]["text"])[0])
     assert count == len([one for one in mock.seen if "continuation-token" not in one.query])
     assert mock.buckets == {"bucket": {}}
+
+
+@pytest.mark.parametrize("url", ["az://box?sig=c0ffee", "s3://me:c0ffee@bucket"])
+def test_a_pasted_secret_is_not_repeated(url, mock, capfd):
+    assert main(["doctor", "--store", url, "--endpoint", f"{mock.url}/lab1"]) == 2
+    assert "c0ffee" not in "".join(capfd.readouterr())
 
 
 def test_the_output_has_no_secret_that_a_server_repeats(doctor, mock):

@@ -71,6 +71,14 @@ def test_answers_become_typed_errors(method, status, code, kind):
     assert type(raised.value) is kind
 
 
+def test_a_throttled_part_of_a_batch_is_worth_a_retry():
+    part = "Content-Type: application/http\nContent-ID: 0\n\nHTTP/1.1 503 Busy\nContent-Length: 0\n"
+    body = f"--end\n{part}\n--end--\n".replace("\n", "\r\n").encode()
+    answer = Answer(202, body, {"Content-Type": "multipart/mixed; boundary=end"})
+    with s3_mock(lambda _: answer) as mock, pytest.raises(ObjectStoreUnavailable):
+        asyncio.run(AzureStore("box", endpoint=f"{mock.url}/lab1").delete(["a"]))
+
+
 def test_an_account_with_real_directories_is_refused():
     directory = Answer(200, headers={"x-ms-resource-type": "directory"})
     with s3_mock() as mock:

@@ -75,6 +75,9 @@ def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], No
 
     if options.config or options.dir:
         raise UsageError("--store checks only the bucket", hint="leave out --config and --dir")
+    if {"?", "@"} & set(options.store + options.endpoint):  # other errors would repeat them
+        hint = "write s3://bucket/prefix or az://container/prefix, and put keys into variables"
+        raise UsageError("--store and --endpoint must not contain credentials", hint=hint)
     asyncio.run(doctor_store.run(new_store(options), on_finding, is_thorough=options.thorough))
 
 

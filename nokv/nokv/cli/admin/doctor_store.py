@@ -127,6 +127,7 @@ class _Checks:
             "deletion": (self._deletion, "the collector would free no space, or destroy files"),
             "encryption": (self._encryption, "file contents would be stored without the key"),
             "lifecycle rules": (self._lifecycle, "old files would be lost or unreadable"),
+            "versioning": (self._versioning, "the collector would free no space"),
             "throughput": (self._throughput, "large files could not be stored or read"),
         }
         if not self._place.kms_key:
@@ -193,7 +194,11 @@ class _Checks:
                 return names
 
     async def _access(self) -> Verdict:
-        await RetryingStore(self._plain, RetryPolicy(FIRST_S)).list("")
+        try:
+            await RetryingStore(self._plain, RetryPolicy(FIRST_S)).list(BLOCKS_PREFIX)
+        except ObjectStoreError as error:
+            error.hint = error.hint or "check --store, and that --endpoint names only the server"
+            raise
         if isinstance(self._plain, AzureStore):
             await self._store.ensure_bucket()
         try:
@@ -268,6 +273,7 @@ class _Checks:
             return "warning", f"they do not work, {fallback}"
         for number in range(ROUNDS):
             await _each([f"race/{number}"] * RACERS, create)
+        _expect(len(seen) > 1, "no writer won a race")
         if len(seen) == len(dict(seen)):
             return "ok", f"one of {RACERS} writers won, in each of {len(seen) - 1} races"
         _expect(not self._trusts_conditions, "several writers won a race")
@@ -294,7 +300,7 @@ class _Checks:
         _expect(not await self._exists(kept[0]), "a missing object stops a bulk deletion")
         if isinstance(self._plain, S3Store) and self._plain.lacks_bulk_deletion:
             return "warning", "there is no bulk deletion, so each object takes a request"
-        return "ok", f"it deletes {len(gone)} objects at once"
+        return "ok", f"it deletes {len(gone)} objects in bulk"
 
     def _call(self, method: str, **arguments: str) -> Any:  # noqa: ANN401 - botocore's
         store = self._plain
@@ -329,6 +335,18 @@ class _Checks:
             names = ", ".join(sorted(unknown))
             return "warning", f"objects move to {names}; make sure that they remain readable there"
         return "ok", "none deletes or archives the volume's objects"
+
+    async def _versioning(self) -> Verdict:
+        cost = "deleted files take space until a rule expires their old versions"
+        if isinstance(self._plain, AzureStore):
+            return "warning", f"not checked: if it or soft deletion is on, {cost}"
+        try:
+            found = await asyncio.to_thread(self._call, "get_bucket_versioning")
+        except ObjectStoreError as error:
+            return "warning", f"not checked: {error.message}; if it is on, {cost}"
+        if found.get("Status") == "Enabled":
+            return "warning", f"it is on, so {cost}; so do the objects of this check"
+        return "ok", "it is off, so a deletion frees space"
 
     async def _throughput(self) -> Verdict:
         data, rates = os.urandom(BLOCK_BYTES), []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from nokv.errors import (
@@ -14,7 +15,7 @@ from nokv.errors import (
 from nokv.objects.s3 import errors as s3
 
 CREDENTIALS_HINT: Final = (
-    "check AZURE_STORAGE_KEY, or give this process's identity the role"
+    "check AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN, or give this process's identity the role"
     " Storage Blob Data Contributor"
 )
 
@@ -31,9 +32,12 @@ def typed_error(operation: str, name: str, container: str, error: Exception) -> 
     if answer.code in ("BlobArchived", "BlobBeingRehydrated"):
         hint = "rehydrate it: az storage blob set-tier"
         return ObjectUnreadable(f"{where}: the object is archived ({answer.code})", hint=hint)
+    if in_batch := re.search(r"\(code: (\d{3})\)", str(error)):
+        error = s3.Refused(answer := s3.Answer(int(in_batch[1]), "", "inside a batch", ""))
     found = s3.typed_error(operation, name, container, error)
     if "token request" in str(error):
-        kind = type(found) if isinstance(found, ObjectStoreUnavailable) else ObjectStoreDenied
+        is_passing = isinstance(found, ObjectStoreUnavailable) or answer.status in (404, 410)
+        kind = ObjectStoreUnavailable if is_passing else ObjectStoreDenied
         return kind(f"{found.message} (while asking for an identity)", hint=CREDENTIALS_HINT)
     if isinstance(found, ObjectMissing):  # a 404 that is not Azure's
         return ObjectStoreError(f"{where}: status 404", hint="check the endpoint and the proxy")

@@ -14,8 +14,8 @@ from nokv.variables import AZURE_KEYS, AZURE_SIGNATURES, AZURE_STRING, KEYS_ENV,
 
 _ACCOUNT: Final = "([a-z0-9]{3,24})"
 _ENDPOINT: Final = re.compile(
-    rf"https?://(?:{_ACCOUNT}\.(?:[\w-]+\.)?blob\.[\w.:-]+"
-    rf"|(?![^/]*\.(?:blob|dfs)\.)[\w.:\[\]-]+/{_ACCOUNT})/*"
+    rf"(?:https://{_ACCOUNT}\.(?:[\w-]+\.)?blob\.[\w.:-]+"
+    rf"|https?://(?![^/]*\.(?:blob|dfs)\.)[\w.:\[\]-]+/{_ACCOUNT})/*"
 )
 """Azure has the account in the host name, and an emulator in the path."""
 

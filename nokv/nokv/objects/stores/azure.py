@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -179,7 +180,8 @@ class AzureStore:
                 hint = "use an account without one: each upload would leave directories behind"
                 raise ObjectStoreError(message, hint=hint)
         finally:
-            await self.delete([name])
+            with suppress(ObjectStoreError):
+                await self.delete([name])
 
     async def abort_stale(self, before_ns: int) -> int:  # noqa: ARG002 - the port's
         """Do nothing: an interrupted Put Blob leaves nothing."""
