@@ -117,7 +117,8 @@ class CacheFolder:
         if fd < 0:
             return None
         try:
-            if _is_touch_due(fd):
+            status = os.fstat(fd)
+            if _is_touch_due(status) or status.st_size < offset + length:
                 return None
             data = bytearray(length)
             return data if os.preadv(fd, [data], offset, _NOWAIT) == length else b""
@@ -138,7 +139,7 @@ class CacheFolder:
         with suppress(OSError), self._opened(self._entry(name), os.O_RDONLY) as fd:
             data = os.pread(fd, length, offset)
             with suppress(OSError):
-                if touch or _is_touch_due(fd):
+                if touch or _is_touch_due(os.fstat(fd)):
                     _touch(fd)
             if sys.platform == "linux" and _NOWAIT and self._open_cached is None:
                 with suppress(OSError, ImportError):
@@ -392,8 +393,8 @@ def _allocated(status: os.stat_result) -> int:
     return status.st_blocks * 512
 
 
-def _is_touch_due(fd: int) -> bool:
-    return abs(time.time() - os.fstat(fd).st_mtime) > TOUCH_S
+def _is_touch_due(status: os.stat_result) -> bool:
+    return abs(time.time() - status.st_mtime) > TOUCH_S
 
 
 def _touch(fd: int) -> None:

@@ -496,12 +496,12 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "one fetch of a pack": (Reader, "_load", "await self._packs[name].wait()", "pass"),
     "packs that have come": (DiskCache, "get", "> wholes", "< 0"),
     "damaged neighbours": (Reader, "_load", "suppress(ObjectCorrupt)", "suppress()"),
-    "slow reads": (DiskCache, "_get", "timeout=SLOW_S", "timeout=None"),
-    "no reads behind a late one": (DiskCache, "_get", "if self._late:", "if False:"),
+    "slow reads": (DiskCache, "_get_in_thread", "timeout=SLOW_S", "timeout=None"),
+    "no reads behind a late one": (DiskCache, "_get_in_thread", "if self._late:", "if False:"),
     "bounded queue": (DiskCache, "_can_queue", "<= QUEUE_BYTES", ">= 0"),
     "short wait for the queue": (DiskCache, "put", "timeout(QUEUE_S)", "timeout(0)"),
     "one wait in vain": (DiskCache, "put", " or self._is_behind", ""),
-    "reads of the queue": (DiskCache, "_get", "self._queued.get(name, ())", "()"),
+    "reads of the queue": (DiskCache, "_in_queue", "self._queued.get(name, ())", "()"),
 }
 """For each rule: a function, a text in it, and the text without the rule."""
 
