@@ -73,6 +73,11 @@ class BodyReader(Generic[B]):
         """The sub-blocks that the kernel has. They are not read ahead again."""
         self._closed = False
 
+    @property
+    def has_blocks(self) -> bool:
+        """Whether fetched bytes wait for a `read`."""
+        return bool(self._blocks)
+
     def close(self) -> None:
         """Drop what was read ahead, and close the body. Reads in progress may raise Stale."""
         self._closed = True

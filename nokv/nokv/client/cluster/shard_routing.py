@@ -150,6 +150,10 @@ class Shards:
         """The directory that the client is confined to."""
         return self._cores[0].router.root
 
+    def core_now(self, number: int) -> Core | None:
+        """Return the part of the client that speaks with a shard, if it has started."""
+        return self._cores.get(number)
+
     async def core(self, number: int) -> Core:
         """Return the part of the client that speaks with a shard.
 
