@@ -15,6 +15,7 @@ from pathlib import Path
 import fsspec
 import pytest
 from tests.cluster.conftest import WITHOUT_WORKER
+from tests.unit.objects.cache.in_memory import keep_in_memory
 
 from nokv import connect_sync
 from nokv.agent import Verbs
@@ -24,6 +25,7 @@ from nokv.client.cluster import calls, options, shard_routing
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.cluster.node_routing import Router
+from nokv.client.inner import at, read_cached
 from nokv.client.shell.move_between_shards import clean_up_move, move_data
 from nokv.errors import (
     AlreadyExists,
@@ -373,8 +375,7 @@ def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, 
 def test_warm_reaches_a_placed_directory(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.objects.cache.disk.SLOW_S", 30)  # a busy machine is no slow disk
-    monkeypatch.setattr("nokv.objects.cache.files_eviction.FREE_SHARE", 10_000)
+    keep_in_memory(monkeypatch)
 
     async def work() -> None:
         async with connect(cluster.addresses, cache_dir=tmp_path) as fs:
@@ -386,6 +387,9 @@ def test_warm_reaches_a_placed_directory(
             assert [await fs.read(path) for path in paths] == [BIG] * 2
             assert fs.core.storage.outcomes.attempts == attempts
             for path in paths:
+                body = await Requests(fs.core, fs.core.options).body(at(path))
+                assert read_cached(fs.core, body.attr, await body.lookup(0, 9), 0, 9) == BIG[:9]
+                body.close()
                 await fs.unlink(path)
 
     asyncio.run(work())
