@@ -12,6 +12,7 @@
     python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
     python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
+    python -m bench ceiling --work samples     the most that one mount delivers, beside JuiceFS
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
     python -m bench checkpoints                beside s3torchconnector; it installs torch
@@ -52,7 +53,16 @@ from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
 from bench.harness.run import Bench
-from bench.mounts import cached_reads, delegations, distance, dlio, mount, programs, write_back
+from bench.mounts import (
+    cached_reads,
+    ceiling,
+    delegations,
+    distance,
+    dlio,
+    mount,
+    programs,
+    write_back,
+)
 from bench.peers.etcd import Etcd
 from bench.scale import group as scale
 from bench.scale.commands import DROP_CACHES
@@ -73,6 +83,7 @@ GROUPS: Final = {
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
     "warm": Group(cached_reads.run, 1.0),
+    "ceiling": Group(ceiling.run, 1.0, 5),
     "write-back": Group(write_back.run, 1.0),
     **{
         name: Group(partial(rust_workloads.metadata, name), 0.6) for name in rust_workloads.METADATA
@@ -172,6 +183,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     of_mount = [work.name for work in mount.WORK]
     lines = {
         "distance": [*distance.LOADS],
+        "ceiling": [*ceiling.LOADS],
         "scale": [*scale.ROWS],
         "programs": [*programs.BY_NAME],
         "write-back": [one.name for one in write_back.STEPS],
@@ -181,14 +193,14 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     add(
         "--place",
         action="append",
-        choices=[*write_back.PLACES, "juicefs-etcd"],
+        choices=[*write_back.PLACES, *ceiling.PLACES, "juicefs-etcd"],
         help="only this column of such a group",
     )
     add(
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, commands, programs, dlio and fleet",
+        help="a column in distance, ceiling, commands, programs, dlio and fleet",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")

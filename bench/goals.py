@@ -131,6 +131,22 @@ GOALS: Final = (
         for _, _, rows in SETS[:-1]
     ),
     Goal("a sample, many directories / one, time", SMALL, "scale", dict.fromkeys(LAYOUTS, 1.5)),
+    *(
+        Goal(f"{place}, {label}", JUICEFS, "ceiling", {f"samples-{place}-{key}": limit})
+        for place in ("snapshot", "readers")
+        for label, key, limit in (
+            ("first epoch, serving thread", "first-thread", 0.2),
+            ("second epoch, serving process", "second-process", 0.2),
+            ("names forgotten, serving process", "forgotten-process", 0.4),
+            ("second epoch, all processes", "second-all", 0.7),
+            ("second epoch, clock", "second-clock", 0.8),
+        )
+    ),
+    Goal(
+        "live, first / second epoch, serving thread",
+        *(JUICEFS, "ceiling"),
+        {"samples-live-first-thread": 0.65, "samples-live-second-thread": 1.5},
+    ),
     Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
     Goal(

@@ -36,6 +36,24 @@ def cpu_s(pids: Sequence[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
+def main_thread_s(pid: int) -> float:
+    """Return the processor time of a process's first thread so far."""
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
+
+
+def with_descendants(pid: int) -> list[int]:
+    """Return a process and all processes below it."""
+    children: dict[int, list[int]] = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            parent = int((path / "stat").read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(path.name))
+    found = [pid]
+    for one in found:
+        found += children.get(one, ())
+    return found
+
+
 def memory_mib(pids: Sequence[int], kind: str) -> float:
     """Return the processes' memory of one kind (proc(5): smaps_rollup)."""
     kib = 0

@@ -51,6 +51,8 @@ class Volume:
 
     def __init__(self, juicefs: str, metadata: str, server: S3Server, endpoint: str = "") -> None:
         self._command, self._metadata = [juicefs, "--no-agent"], metadata
+        self.pid = 0
+        """The process of the last mount."""
         bucket = ["--storage", "minio", "--bucket", f"{endpoint or server.endpoint}/juicefs"]
         keys = {"ACCESS_KEY": server.access_key, "SECRET_KEY": server.secret_key}
         subprocess.run(
@@ -66,7 +68,7 @@ class Volume:
         mount = [*self._command, "mount", "--no-usage-report", "--no-syslog"]
         mount += ["--metrics", f"127.0.0.1:{port}", "--cache-dir", str(directory / "cache")]
         mount += ["--log", str(log), *options, self._metadata, str(top)]
-        with _running(mount, log, top.is_mount):
+        with _running(mount, log, top.is_mount) as self.pid:
             try:
                 yield top
             finally:
@@ -91,8 +93,8 @@ def wait_for_uploads(directory: Path) -> None:
 
 
 @contextmanager
-def _running(command: Sequence[str], log: Path, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """Run a server during a block, which begins when it is ready."""
+def _running(command: Sequence[str], log: Path, is_ready: Callable[[], bool]) -> Iterator[int]:
+    """Run a server during a block, which begins when it is ready. Yield its process."""
     with log.open("ab") as out, subprocess.Popen(command, stdout=out, stderr=out) as process:
         try:
             end_s = time.monotonic() + TIMEOUT_S
@@ -100,7 +102,7 @@ def _running(command: Sequence[str], log: Path, is_ready: Callable[[], bool]) ->
                 if process.poll() is not None or time.monotonic() > end_s:
                     raise RuntimeError(f"{command[0]} did not start:\n{log.read_text()}")
                 time.sleep(0.05)
-            yield
+            yield process.pid
         finally:
             process.terminate()
 
