@@ -76,7 +76,7 @@ class Memory:
     """
 
     def __init__(self, limit_bytes: int) -> None:
-        self.limit_bytes: Final = limit_bytes
+        self.limit_bytes = limit_bytes
         self.written_bytes = 0
         """Unpublished bytes."""
         self.block_bytes = 0
@@ -107,6 +107,11 @@ class Memory:
         """The most that is read ahead for one run of a file."""
         in_flight_bytes = int(self._hedging.fastest_s(BLOCK_BYTES) * LINE_BYTES_PER_S)
         return min(max(RUN_BYTES_MIN, in_flight_bytes), self.free_bytes // 2)
+
+    def resize(self, n_bytes: int) -> None:
+        """Add to the limit. A negative number sets memory aside for another process."""
+        self.limit_bytes += n_bytes
+        self._make_room(0)
 
     def progress(self) -> asyncio.Future[None]:
         """Return a future for the next start or end of a publish, or release of a block or lock."""

@@ -19,6 +19,7 @@ from nokv.objects.interface import Data
 from nokv.types.commands import GenerationIs
 from nokv.types.copies import Copied, CopyRange
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
+from nokv.types.values import Attr, StoredChunk
 from nokv_fuse.cluster import ROOT
 from nokv_fuse.files.file import File
 from nokv_fuse.files.holes import seek
@@ -46,6 +47,10 @@ class ReadWrite(StatFs):
     def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
         """Return what `read` would, or None if that may have to wait."""
         return self.table.use(handle)[1].read_at_once(offset, size)
+
+    def chunk_at_once(self, handle: int, offset: int) -> tuple[Attr, StoredChunk] | None:
+        """Return the published attributes and the map at an offset, if they are in memory."""
+        return self.table.use(handle)[1].chunk_at_once(offset)
 
     async def write(
         self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool

@@ -19,7 +19,7 @@ from nokv.errors import NotFound, ReadOnly
 from nokv.objects.interface import Data
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import UNCOUNTED, DirEntry
-from nokv.types.values import Attr, FileType
+from nokv.types.values import Attr, FileType, StoredChunk
 from nokv_fuse.files.holes import seek
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.kernel.notifications import Notifications
@@ -216,6 +216,14 @@ class SnapshotFilesystem(LiveFilesystem):
             place = self.nodes.place(node.name)
             path = decode_name(join(place[1])) if place else "a file"
             raise self.requests.read_error(error, path) from error
+
+    def chunk_at_once(self, handle: int, offset: int) -> tuple[Attr, StoredChunk] | None:
+        """Return the published attributes and the map at an offset, if they are in memory."""
+        node = self.nodes.get(handle)
+        if (found := self._metadata.inode(node)) is None:
+            return None
+        chunk = self._metadata.chunk(node, attr := _attr(found), offset // CHUNK_BYTES)
+        return None if chunk is None else (attr, chunk)
 
     def lseek_at_once(self, handle: int, offset: int, whence: int) -> int | None:
         """Return what `lseek` would."""

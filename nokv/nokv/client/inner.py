@@ -44,7 +44,7 @@ from nokv.client.incomplete_mark import write_back_of
 # Reading contents.
 from nokv.client.files.umask import HAS_DEFAULT_ACL
 from nokv.client.files.read import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
-from nokv.client.files.prefetch import Named
+from nokv.client.files.prefetch import Named, note_miss
 from nokv.client.files.read import read_cached, read_inline, read_mapped
 from nokv.client.files.read import BodyView, open_known
 from nokv.client.files.file_objects import check_fits_memory

@@ -48,6 +48,14 @@ async def reader_of(core: Core, named: Named | None, size: int) -> Reader:
     return reader.observed(_Neighbours(core, reader, named, size).on_read)
 
 
+async def note_miss(core: Core, named: Named, size: int, part: Part) -> None:
+    """Count a part of a small file that another process fetches as a miss of this client."""
+    reader, end = await core.reader(), part.offset + part.length
+    if named.at.path:
+        _Neighbours(core, reader, named, size).on_read(part, is_hit=False)
+    await core.storage.prefetched.take(reader.name(part.object), part.offset, end)  # repays debts
+
+
 class _Neighbours:
     """The files beside one that a program reads."""
 
