@@ -105,9 +105,12 @@ def _arguments(flags: Iterable[str]) -> tuple[str, ...]:
     found = {}
     for flag in flags:
         name, _, value = flag.partition("=")
-        if flag in FLAGS or (name in DURATIONS and re.fullmatch(r"[0-9]{1,5}(\.[0-9]+)?", value)):
+        is_duration = name in DURATIONS and re.fullmatch(r"[0-9]{1,5}(\.[0-9]+)?", value)
+        # The mounter's --memory limits the number of readers.
+        if flag in FLAGS or is_duration or re.fullmatch(r"readers=[0-9]{1,2}", flag):
             found[name] = f"--{flag}"
         elif flag not in GENERIC:  # its value may be a secret
-            known = ", ".join([*GENERIC, *FLAGS, *(f"{one}=SECONDS" for one in DURATIONS)])
+            durations = (f"{one}=SECONDS" for one in DURATIONS)
+            known = ", ".join([*GENERIC, *FLAGS, *durations, "readers=N"])
             raise invalid(f"the mount option {name!r} is unknown or has a wrong value; use {known}")
     return tuple(sorted(found.values()))

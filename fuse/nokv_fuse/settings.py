@@ -59,6 +59,8 @@ class Settings(NamedTuple):
     """For a successor: the addresses that the user gave."""
     cache_size: int | None = None
     """For a successor: that of the disk cache, if the user gave one."""
+    readers: int | None = None
+    """The reader processes of a snapshot; None: as many as fit, under load."""
 
 
 def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:

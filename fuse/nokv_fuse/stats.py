@@ -40,6 +40,20 @@ class WriteBackStats(Struct):
     """Why changes were lost; empty without a loss."""
 
 
+class ReaderStats(Struct):
+    """The reader processes of a mounted snapshot. `Stats` includes their reads and requests."""
+
+    limit: int
+    processes: list[int] = []
+    """The readers that are ready."""
+    memory_bytes: int = 0
+    answered: int = 0
+    returned: int = 0
+    """Reads that the server took back, and ran itself."""
+    lost: int = 0
+    """Readers that died, or were killed because they were silent."""
+
+
 class Stats(Struct, kw_only=True):
     """The state of a mount, and what it did since its start."""
 
@@ -83,3 +97,5 @@ class Stats(Struct, kw_only=True):
     restarts: int = 0
     """Crashes after which another process took over. Most figures then begin again."""
     reloads: int = 0
+    readers: ReaderStats | None = None
+    """None if the mount never starts any."""

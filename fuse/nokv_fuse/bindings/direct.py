@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -32,7 +32,7 @@ from nokv.mounts import (
 from nokv.objects.interface import Data
 from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, Answer, sized
 from nokv_fuse.bindings.crashes import Loss, may_repeat
-from nokv_fuse.bindings.metrics import Metrics
+from nokv_fuse.bindings.metrics import READ, Metrics
 from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
@@ -70,6 +70,25 @@ Reply = Callable[[int, Data, int], bool]
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
+class Readers(Protocol):
+    """Other processes that answer READs. They give requests back through `Binding.repeat`."""
+
+    def offer(self, header: protocol.Header, read: protocol.Read) -> bool:
+        """Return whether a reader has taken a request."""
+
+    def take_back(self, unique: int) -> None:
+        """Give a request back, if a reader has it."""
+
+    def suspend(self) -> None:
+        """Give all requests back, and take no more until `resume`."""
+
+    def resume(self) -> None:
+        """Take requests again."""
+
+    async def finish(self) -> None:
+        """Give all requests back, and end."""
+
+
 def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> bytes:
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
@@ -83,12 +102,17 @@ def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> byt
     return msgspec.json.encode(metrics.stats(fs))
 
 
+def _code_of(error: Exception) -> int:
+    code = error.errno if isinstance(error, OSError) else None
+    return code if code and code <= ERRNO_MAX else errno.EIO
+
+
 def errno_of(error: Exception, request: protocol.Header) -> int:
     """Return the answer to a request that has failed. Log what the errno does not explain."""
     if not isinstance(error, OSError):
         _LOG.error("%s failed", Opcode(request.opcode).name, exc_info=error)
         return errno.EIO
-    code = error.errno if error.errno and error.errno <= ERRNO_MAX else errno.EIO
+    code = _code_of(error)
     is_odd = code == errno.EIO or (code == errno.ESTALE and request.node == ROOT_NODE)
     if is_odd and not isinstance(error, Reported):
         _LOG.warning("%s: %s", Opcode(request.opcode).name, error)
@@ -132,6 +156,7 @@ class Binding:
         self.on_reload: Callable[[protocol.Header, int], None] | None = None
         """Gets a request for RELOAD_XATTR and the size of its buffer, and answers it."""
         self.loss: Loss | None = None
+        self.readers: Readers | None = None
 
     def receive(self, message: memoryview) -> None:
         """Start to work on a request. The message is valid only during the call."""
@@ -156,6 +181,11 @@ class Binding:
             return
         if (header.unique >= RESENT or self.loss) and self._refuse(header, arguments):
             return
+        if self.readers and header.opcode == READ and self.readers.offer(header, arguments):
+            return
+        self._start(header, arguments)
+
+    def _start(self, header: protocol.Header, arguments: Any) -> None:  # noqa: ANN401
         fs, who = self._find(header, arguments), Who(header.uid, header.gid, header.pid)
         if self._squash:
             who = squashed(who, self._squash)
@@ -173,6 +203,33 @@ class Binding:
                 return
             assert awaited is None, "a request waits without a task"
         self._running[header.unique] = header, self._loop.create_task(work)
+
+    def repeat(self, header: protocol.Header, read: protocol.Read) -> None:
+        """Run a READ that a reader had."""
+        self._running[header.unique] = header, self._loop.create_task(self._repeat(header, read))
+
+    async def _repeat(self, header: protocol.Header, read: protocol.Read) -> None:
+        """Count an error only if the kernel accepts it.
+
+        The reader may have answered already, and the kernel may have forgotten the file since.
+        """
+        unique, code = header.unique, 0
+        data: Data = b""
+        try:
+            data = await self._fs.read(read.handle or header.node, read.offset, read.size)
+        except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
+            if self._reply(unique, b"", _code_of(error)):
+                code = errno_of(error, header)
+        else:
+            self._reply(unique, data, 0)
+        self._end(header, data, code)
+        self._released.discard(unique)
+
+    def _end(self, header: protocol.Header, data: Data, code: int) -> None:
+        self._running.pop(header.unique, None)
+        self.metrics.end(header, data, code)
+        if watch := self._watches.pop(header.unique, None):
+            watch.cancel()
 
     def _at_once(self, who: Who, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
         """Answer a request that needs no waiting. Return False if it does."""
@@ -225,6 +282,8 @@ class Binding:
                     self._all_nodes.forget(node, count)
             case Opcode.INTERRUPT:
                 self._end_unanswered(arguments.unique)
+                if self.readers:
+                    self.readers.take_back(arguments.unique)
                 if arguments.unique in self._running and arguments.unique not in self._watches:
                     watch = self._release_killed(arguments.unique)
                     self._watches[arguments.unique] = asyncio.create_task(watch)
@@ -279,10 +338,7 @@ class Binding:
                     self.resume()
                 return
         is_taken = unique not in self._released and self._reply(unique, data, code)
-        self._running.pop(unique, None)
-        self.metrics.end(header, data, code)
-        if watch := self._watches.pop(unique, None):
-            watch.cancel()
+        self._end(header, data, code)
         if not is_taken:
             self._released.discard(unique)
             if fs is not None and isinstance(result, Answer):
@@ -334,6 +390,8 @@ class Binding:
     def suspend(self) -> bool:
         """End the waits for locks without an answer. Return whether no request is running."""
         self._is_suspended = True
+        if self.readers:
+            self.readers.suspend()
         for unique, (header, task) in self._running.items():
             if header.opcode == Opcode.SETLKW:
                 self._suspended.add(unique)
@@ -343,6 +401,8 @@ class Binding:
     def resume(self) -> None:
         """Let the requests that `suspend` has ended wait again."""
         self._is_suspended = False
+        if self.readers:
+            self.readers.resume()
         while self._unanswered:
             header, work = self._unanswered.pop(0)
             self._running[header.unique] = header, self._loop.create_task(work())
@@ -352,6 +412,8 @@ class Binding:
 
         No program waits for their replies any more.
         """
+        if self.readers:
+            await self.readers.finish()
         while self._running:
             tasks = [task for _, task in self._running.values()]
             await asyncio.wait(tasks, timeout=KILLED_POLL_S)

@@ -7,6 +7,8 @@ import os
 import resource
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
@@ -18,7 +20,7 @@ from nokv.monitoring.http import PROMETHEUS, Answer
 from nokv.objects.interface import Data
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel.protocol import Header, Opcode
-from nokv_fuse.stats import CacheStats, Durations, Stats, WriteBackStats
+from nokv_fuse.stats import CacheStats, Durations, ReaderStats, Stats, WriteBackStats
 
 READ: Final = Opcode.READ
 WRITE: Final = Opcode.WRITE
@@ -38,6 +40,7 @@ class Metrics:
         self._written_bytes = 0
         self.keeper = os.getpid()
         self.restarts = self.reloads = 0
+        self.add_readers: Callable[[Stats], Stats] = lambda stats: stats
 
     def begin(self, request: Header) -> None:
         """Count a request that has arrived."""
@@ -46,6 +49,11 @@ class Metrics:
     def end(self, request: Header, data: Data, code: int) -> None:
         """Count the answer to a request: its data, or an errno."""
         self.count(*self._begun.pop(request.unique), data, code)
+
+    def end_read(self, unique: int, n_bytes: int, ended_s: float) -> None:
+        """Count a READ that a reader has answered at this monotonic time."""
+        self._durations[READ].observe(ended_s - self._begun.pop(unique)[1])
+        self._read_bytes += n_bytes
 
     def count(self, opcode: int, begun_s: float, data: Data, code: int) -> None:
         """Count a request and its answer together. `begun_s` is a monotonic time."""
@@ -61,10 +69,10 @@ class Metrics:
         """Return all figures. Does not ask the cluster."""
         waiting = [begun_s for opcode, begun_s in self._begun.values() if opcode != Opcode.SETLKW]
         return replace(
-            fs.stats(),
+            self.add_readers(fs.stats()),
             process=os.getpid(),
             started_s=self._started_s,
-            memory_bytes=_resident_bytes(),
+            memory_bytes=resident_bytes("self"),
             operations={
                 Opcode(opcode).name.lower(): Durations(one.total_s, one.counts)
                 for opcode, one in self._durations.items()
@@ -95,6 +103,7 @@ class Metrics:
         out.counters("nokv_mount_errors_total", "Failed requests.", "errno", errors)
         cache = now.cache or CacheStats("", 0, 0, 0, 0, 0, "")
         journal = now.write_back or WriteBackStats(0, 0, 0, 0, is_held=False, failure="")
+        readers = now.readers or ReaderStats(0)
         for name, text, total in (
             ("read_bytes", "Bytes sent to the kernel.", now.read_bytes),
             ("written_bytes", "Bytes received from the kernel.", now.written_bytes),
@@ -107,12 +116,15 @@ class Metrics:
             ("metadata_hits", "Reads that delegated directories answered.", now.metadata_hits),
             ("write_back_batches", "Batches that write-back has committed.", journal.batches),
             ("write_back_recalls", "Recalls of the write delegation.", journal.recalls),
+            ("reader_reads", "Reads that reader processes answered.", readers.answered),
+            ("readers_lost", "Reader processes that died or hung.", readers.lost),
             ("restarts", "Crashes after which another process took over.", now.restarts),
             ("reloads", "Replacements of the process by nokv mount --reload.", now.reloads),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (
             ("unpublished_bytes", "Written bytes that are not stored yet.", now.unpublished_bytes),
+            ("readers", "Reader processes that are ready.", len(readers.processes)),
             ("open_files", "Open files.", now.open_files),
             ("requests_open", "Requests without an answer yet.", now.waiting),
             ("oldest_request_seconds", "Age of the oldest such request.", now.waiting_s),
@@ -140,5 +152,8 @@ class Metrics:
         return Answer(HTTPStatus.OK, PROMETHEUS, out.render())
 
 
-def _resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text("ascii").split()[1]) * resource.getpagesize()
+def resident_bytes(process: int | str) -> int:
+    """Return the memory of a process; 0 if /proc does not show it."""
+    with suppress(OSError):
+        return int(Path(f"/proc/{process}/statm").read_bytes().split()[1]) * resource.getpagesize()
+    return 0

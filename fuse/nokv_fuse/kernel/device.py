@@ -122,6 +122,8 @@ class Device:
         self.directory = directory
         self.warnings: list[str] = []
         """Warnings about features that this kernel or machine lacks."""
+        self.after_burst: Callable[[], None] = lambda: None
+        """Called after the requests that were read together."""
         self._buffer = memoryview(bytearray(WRITE_BYTES + 2 * protocol.BLOCK_BYTES))
         if made is None:
             fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks, shared=shared)
@@ -217,6 +219,8 @@ class Device:
                     ended.set_result(None)
                 else:
                     ended.set_exception(error)
+            finally:
+                self.after_burst()
 
         os.set_blocking(self._fd, False)
         self._readable = readable

@@ -30,6 +30,8 @@ class KeeperChannel:
         self.keeper: Final = os.getppid()
         self.made: Made | None = None
         """The mount, while this process is connected to it."""
+        self.environment = dict(os.environ)
+        """For new processes. It names no path below the mount."""
         self.restarts = self.reloads = self.stops = 0
         self._stop_listeners: list[Callable[[], None]] = []
         self._channel = channel
@@ -105,6 +107,7 @@ def split(directory: str, started: Callable[[], None]) -> KeeperChannel:
     here.close()
     os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to the process that it started
     link = KeeperChannel(there, directory)
+    link.environment = environment
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
     return link
 

@@ -23,6 +23,7 @@ from nokv_fuse.files.memory import reuse_blocks
 from nokv_fuse.handover.ledger import Ledger, new_file
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Cover, Top, find_in_snapshot, find_top
 from nokv_fuse.metadata.nodes import UNRECORDED
 from nokv_fuse.modes import Mount, live_mount, snapshot_mount
@@ -30,6 +31,8 @@ from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.signals import Stopper, commit_before_stop
 from nokv_fuse.process.startup_checks import avoid, need_format, need_visible_storage
 from nokv_fuse.process.succession import Succession
+from nokv_fuse.readers.limits import automatic_count
+from nokv_fuse.readers.pool import Pool
 from nokv_fuse.settings import DIRECT, Settings, with_token
 from nokv_fuse.snapshot.access import is_open_to_all, watch_access
 from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
@@ -113,9 +116,12 @@ async def run(
 def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -> str:
     """Return the settings that `take_over` needs."""
     disk = core.storage.disk
+    fields = how._replace(subdir=os.fsdecode(how.subdir))._asdict()
+    del fields["readers"]  # a successor of 0.3.0 refuses unknown fields there
     return json.dumps(
         {
-            "how": how._replace(subdir=os.fsdecode(how.subdir))._asdict(),
+            "how": fields,
+            "readers": how.readers,
             "directory": device.directory,
             "device": device.made.device,
             "agreed": device.agreed,
@@ -178,6 +184,7 @@ async def answer(
             serving = asyncio.create_task(_serve(device, binding, lambda: None))
         else:
             binding = succession.bind(device, mount, how.squash, metrics)
+            _add_readers(mount, device, binding, how, succession.channel)
             serving = asyncio.create_task(_serve(device, binding, succession.ending))
         # Requests create few cycles, so look for them less often than by default.
         gc.freeze()
@@ -190,6 +197,20 @@ async def answer(
         device.close()
     await mount.fs.close()
     return mount
+
+
+def _add_readers(
+    mount: Mount, device: Device, binding: Binding, how: Settings, channel: KeeperChannel
+) -> None:
+    """Give a snapshot its readers. They start in a later turn of the loop, and inherit the log."""
+    if not how.snapshot:
+        return
+    is_fixed = how.readers is not None
+    if count := how.readers if is_fixed else automatic_count(how.memory_bytes):
+        assert isinstance(mount.fs, LiveFilesystem)
+        pool = Pool(mount.fs, device, binding, channel.environment, count, is_fixed=is_fixed)
+        binding.readers, binding.metrics.add_readers = pool, pool.add_to
+        device.after_burst = pool.flush
 
 
 def _mount(

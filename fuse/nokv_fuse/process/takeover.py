@@ -45,7 +45,7 @@ async def take_over(channel: KeeperChannel, ledger: Ledger, connection: int, err
     """
     tables, is_reload = ledger.read(), errors >= 0
     start = json.loads(tables.start.settings)
-    how, directory = Settings(**start["how"]), start["directory"]
+    how, directory = Settings(**start["how"], readers=start.get("readers")), start["directory"]
     made, agreed = Made(connection, start["device"]), Agreed(*start["agreed"])
     stopper = Stopper(directory, made.device, None, channel)
     succession = Succession(channel, ledger, tables.start.settings, stopper)

@@ -24,6 +24,7 @@ from nokv.cli.arguments import (
     SnapshotName,
     add_cache_options,
     add_flag,
+    count,
     filled,
     seconds,
     size_bytes,
@@ -115,6 +116,13 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     )
     add_flag(parser, "--noexec", "refuse to run programs that are in the mount")
     add_flag(parser, "--read-only", "refuse all changes")
+    parser.add_argument(
+        "--readers",
+        type=count,
+        metavar="N",
+        help="with --snapshot: answer reads in N more processes, at most one for each 64MiB of"
+        " --memory (default: up to 8 under load, if processors and memory leave room)",
+    )
     add_flag(
         parser, "--reload",
         "let the installed program take over the mount at DIR, with its open files and options",
@@ -208,6 +216,16 @@ def _check_write_back(options: argparse.Namespace) -> None:
         raise UsageError(message, hint="leave out --write-back")
 
 
+def _check_readers(options: argparse.Namespace) -> None:
+    from nokv_fuse.readers.limits import check_count
+
+    if options.readers:
+        if not options.snapshot or options.binding != "direct":
+            needed = "--binding direct" if options.snapshot else "--snapshot"
+            raise UsageError(f"--readers needs {needed}", hint="other mounts use one process")
+        check_count(options.readers, options.memory)
+
+
 def _check_packages(extra: str) -> None:
     try:
         import_module("uvloop")
@@ -220,6 +238,7 @@ def _check_packages(extra: str) -> None:
 
 def _mount(options: argparse.Namespace) -> int:
     _check_write_back(options)
+    _check_readers(options)
     _check_packages("mount" if options.binding == "direct" else "fuse")
     import uvloop
 
@@ -285,6 +304,7 @@ def _mount(options: argparse.Namespace) -> int:
         force=options.force,
         cluster=cluster,
         cache_size=options.cache_size,
+        readers=options.readers,
     )
     _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too

@@ -167,6 +167,14 @@ def _write_back_text(journal: WriteBackStats | None) -> str:
     return f"{text}; FAILED: {output.shown(journal.failure)}" if journal.failure else text
 
 
+def _readers_text(now: Stats) -> str:
+    if (readers := now.readers) is None:
+        return "off"
+    running = f"{len(readers.processes)} of {readers.limit}"
+    reads = f"{output.plural(readers.answered, 'read')} answered, {readers.returned:,} returned"
+    return f"{running} with {output.size(readers.memory_bytes)}, {readers.lost} lost; {reads}"
+
+
 def _report(before: Stats, now: Stats, passed_s: float) -> None:
     from nokv.cli.cache import hits_text
     from nokv.cli.output import table
@@ -203,6 +211,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("disk cache", cached),
         ("metadata cache", metadata),
         ("write-back", _write_back_text(now.write_back)),
+        ("readers", _readers_text(now)),
         ("programs", f"{output.plural(now.open_files, 'open file')}, {waiting}"),
         ("waits for locks", str(now.waiting_locks)),
         ("read", output.size(now.read_bytes)),

@@ -1,0 +1,1 @@
+"""Processes that answer the READs of a mounted snapshot beside its server."""
