@@ -137,6 +137,13 @@ test-mount: venv
 	@$(BIN)/python -m nokv.testing.programs fsx >/dev/null
 	@$(BIN)/python -m pytest --target test-mount --target test -m "mount or fuse" --durations 10
 
+## make test-readers the tests of mounted snapshots with reader processes, without and with caches
+.PHONY: test-readers
+test-readers: venv
+	@for caches in "" 1; do NOKV_TEST_READERS=1 NOKV_TEST_CACHES=$$caches $(BIN)/python -m pytest \
+		--target test-mount --target test tests/posix \
+		-k "(snapshot or disk_cache or placed_directory) and not pyfuse3 and not million" || exit; done
+
 ## make test-csi     all tests of the driver for Kubernetes, with csi-sanity; as root
 .PHONY: test-csi
 test-csi: venv

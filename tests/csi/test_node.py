@@ -25,7 +25,7 @@ def errno_of(work) -> int:
 @pytest.mark.allow_logs("changes of /a were lost: the quota")
 def test_pods_share_a_volume(machine, fs):
     made = machine.create("shared", MIB, parameters={"maxEntries": "4", "cache": "true"})
-    volume = Volume(machine, "shared", made, capability(mount_flags=["noexec,wait=60"]))
+    volume = Volume(machine, "shared", made, capability(mount_flags=["noexec,wait=60,readers=0"]))
     volume.stage()
     writer, reader = volume.publish("writer"), volume.publish("reader", readonly=True)
     assert [machine.mounts(one) for one in (volume.staging, volume.target("writer"))] == [1, 1]
@@ -60,7 +60,7 @@ def test_pods_share_a_volume(machine, fs):
         fields = volume.fields | {"target_path": volume.target(pod), **more}
         return machine.refused("NodePublishVolume", **fields)
 
-    alone = capability("SINGLE_NODE_SINGLE_WRITER", mount_flags=["noexec", "wait=60"])
+    alone = capability("SINGLE_NODE_SINGLE_WRITER", mount_flags=["noexec", "wait=60", "readers=0"])
     assert publish("reader") == "ALREADY_EXISTS"
     assert publish("third", volume_capability=alone) == "FAILED_PRECONDITION"
     assert publish("third", volume_context={"path": "/"}) == "ALREADY_EXISTS"
@@ -125,6 +125,7 @@ def test_a_static_volume_shows_a_directory(machine, fs):
         ({"volume_context": {"snapshot": "v1", "writeBack": "true"}}, "INVALID_ARGUMENT"),
         ({"volume_context": {"path": "/", "writeBack": "true"}}, "INVALID_ARGUMENT"),
         ({"volume_capability": capability(mount_flags=["log=/mnt/log"])}, "INVALID_ARGUMENT"),
+        ({"volume_capability": capability(mount_flags=["readers=all"])}, "INVALID_ARGUMENT"),
         ({"volume_capability": capability(mount_flags=["wait=long"])}, "INVALID_ARGUMENT"),
         ({"volume_capability": capability(volume_mount_group="staff")}, "INVALID_ARGUMENT"),
         ({"staging_target_path": "relative"}, "INVALID_ARGUMENT"),

@@ -30,6 +30,12 @@ WITH_CACHES: Final = bool(os.environ.get("NOKV_TEST_CACHES"))
 WITH_WRITE_BACK: Final = bool(os.environ.get("NOKV_TEST_WRITE_BACK"))
 """Whether the tests of WRITE_BACK_MODULES mount a workspace with write-back, and runs use it."""
 
+WITH_READERS: Final = bool(os.environ.get("NOKV_TEST_READERS"))
+"""Whether `Namespace.mount` gives each snapshot two readers."""
+
+READ_BY_READERS: Final = {"test_a_second_pass_costs_nothing", "test_a_snapshot_that_ends"}
+"""The tests that then fail unless readers have answered. They read small files from objects."""
+
 WRITE_BACK_MODULES: Final = {
     *("calls", "test_comparing", "test_comparing_faults", "test_failures", "test_loads"),
     *("test_machines", "test_programs", "test_suite_scripts", "test_suites"),
@@ -69,6 +75,7 @@ DIRECT_MODULES: Final = {
     "test_comparing",
     "test_comparing_faults",
     "test_fstab",
+    "test_readers",
     "test_runs",
     "test_sandbox",
     "test_sessions",
@@ -160,6 +167,7 @@ class Namespace:
         self.options: tuple[str, ...] = ()
         """What chooses it, and how it is written; $OPTIONS in scripts."""
         test = set(re.split(r"\W+", os.environ["PYTEST_CURRENT_TEST"].partition("[")[0]))
+        self._has_readers, self._needs_readers = False, bool(test & READ_BY_READERS)
         if WITH_WRITE_BACK and "test_runs" in test:
             self._environment["NOKV_WRITE_BACK"] = "1"
         elif WITH_WRITE_BACK and test & WRITE_BACK_MODULES and not test & ONLY_PLAIN.keys():
@@ -215,10 +223,23 @@ class Namespace:
     def mount(self, *options: str) -> None:
         """Mount the directory in the background."""
         arguments = (str(self.directory), "--daemon", "--log", str(self.log), *self.binding)
-        self.nokv("mount", *arguments, *self.options, *options)
+        self._has_readers = WITH_READERS and "--snapshot" in options and "direct" in self.binding
+        self.nokv(
+            "mount", *arguments, *self.options, *["--readers=2"] * self._has_readers, *options
+        )
+        if self._has_readers:
+            self.load("ready")
+
+    def load(self, *arguments: str) -> str:
+        """Run a program of `loaders.py`, which must succeed, and return its output."""
+        done = self.run(sys.executable, str(Path(__file__).with_name("loaders.py")), *arguments)
+        assert done.returncode == 0, done.stderr + self.log.read_text()
+        return done.stdout
 
     def unmount(self) -> None:
         """Unmount the directory."""
+        if self._has_readers and self._needs_readers:
+            assert int(self.load("answered")) > 0
         self.nokv("umount", str(self.directory))
 
 

@@ -68,6 +68,14 @@ def test_the_option_of_the_metadata_cache(fstab: Namespace) -> None:
 
 
 @pytest.mark.mount
+def test_the_option_of_readers(fstab: Namespace) -> None:
+    fstab.nokv("snapshot", "create", "/runs", "--name", "runs")
+    fstab.shell("mount $M -o snapshot=runs,readers=1")
+    assert json.loads(fstab.nokv("stats", str(fstab.directory), "--json"))["readers"]["limit"] == 1
+    fstab.shell("umount $M")
+
+
+@pytest.mark.mount
 def test_options_of_mount(fstab: Namespace, address: str) -> None:
     mount = ("mount", "-t", "fuse.nokv", address, str(fstab.directory), "-o")
     for options, expected in (

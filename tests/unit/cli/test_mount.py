@@ -82,6 +82,21 @@ def test_options_that_contradict_write_back(nokv, options: list[str]) -> None:
     assert (done.code, options[-1].partition("=")[0] in done.err) == (2, True)
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--readers=1",
+        "--snapshot=s --readers=-1",
+        "--snapshot=s --readers=5",
+        "--snapshot=s --readers=65 --memory=1TiB",
+        "--snapshot=s --readers=1 --binding=pyfuse3",
+    ],
+)
+def test_readers_that_cannot_work(nokv, options: str) -> None:
+    done = nokv("mount", "/nonexistent", *options.split())
+    assert (done.code, "--readers" in done.err) == (2, True)
+
+
 @pytest.mark.parametrize("own", ["", "own"])
 def test_the_keys_of_the_file_are_read_again_unless_others_are_set(
     nokv, own: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
