@@ -56,7 +56,7 @@ driver:
   kubeletDir: /var/lib/kubelet
   # The scheduler puts at most so many volumes on a machine. Each takes up to `memory` plus 150 MiB.
   maxVolumes: 16
-  # --memory of each mount.
+  # --memory of each mount. Each 64MiB allows a busy snapshot one reader process of 80 MiB more.
   memory: 256MiB
   # The disk cache of each machine, for volumes that ask for it.
   cacheDir: /var/cache/nokv
