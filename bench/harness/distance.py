@@ -10,8 +10,8 @@ from pathlib import Path
 
 from nokv.testing.programs import run_go
 
-TAIL_MS = 300
-DELAYS = f"30 ms a request, {TAIL_MS} ms for every hundredth, 80 MB/s each"
+DELAY_MS, TAIL_MS = 30, 300
+DELAYS = f"{DELAY_MS} ms a request, {TAIL_MS} ms for every hundredth, 80 MB/s each"
 
 
 class Distant:
@@ -33,6 +33,10 @@ class Distant:
     def set_tail(self, tail_ms: int) -> None:
         """Let every hundredth request wait so long; 0: no longer than the others."""
         self._ask(f"?tail={tail_ms}ms")
+
+    def set_delay(self, delay_ms: int) -> None:
+        """Let every request wait so long."""
+        self._ask(f"?delay={delay_ms}ms")
 
     def _ask(self, query: str) -> dict[str, int]:
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))

@@ -4,7 +4,7 @@
 //
 // It prints its address. Each request waits 30 ms, every hundredth 300 ms,
 // and a body moves at 80 MB/s.
-// GET /_far returns the counts since its start, and /_far?tail=1s replaces the 300 ms.
+// GET /_far returns the counts since its start, and /_far?delay=100ms&tail=1s replaces the waits.
 // The program ends after three hours.
 package main
 
@@ -22,9 +22,9 @@ import (
 	"time"
 )
 
-const delay, bytesPerSecond = 30 * time.Millisecond, 80e6
+const bytesPerSecond = 80e6
 
-var requests, gets, puts, down, up, tail atomic.Int64
+var requests, gets, puts, down, up, delay, tail atomic.Int64
 
 type paced struct {
 	io.ReadCloser
@@ -58,7 +58,8 @@ func main() {
 	}
 	// A client that gives up a request is no error.
 	proxy.ErrorLog = log.New(io.Discard, "", 0)
-	tail.Store(int64(10 * delay))
+	delay.Store(int64(30 * time.Millisecond))
+	tail.Store(10 * delay.Load())
 	time.AfterFunc(3*time.Hour, func() { os.Exit(0) })
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -67,8 +68,10 @@ func main() {
 	fmt.Println(listener.Addr())
 	log.Fatal(http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/_far" {
-			if wait, err := time.ParseDuration(r.FormValue("tail")); err == nil {
-				tail.Store(int64(wait))
+			for name, value := range map[string]*atomic.Int64{"delay": &delay, "tail": &tail} {
+				if wait, err := time.ParseDuration(r.FormValue(name)); err == nil {
+					value.Store(int64(wait))
+				}
 			}
 			fmt.Fprintf(w, `{"gets":%d,"puts":%d,"down":%d,"up":%d}`, gets.Load(), puts.Load(), down.Load(), up.Load())
 			return
@@ -80,9 +83,9 @@ func main() {
 			puts.Add(1)
 		}
 		if requests.Add(1)%100 == 0 {
-			time.Sleep(time.Duration(tail.Load()) - delay)
+			time.Sleep(time.Duration(tail.Load() - delay.Load()))
 		}
-		time.Sleep(delay)
+		time.Sleep(time.Duration(delay.Load()))
 		r.Body = &paced{r.Body, time.Now(), 0, &up}
 		proxy.ServeHTTP(w, r)
 	})))

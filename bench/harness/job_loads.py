@@ -27,6 +27,7 @@ import safetensors.numpy
 
 MIB: Final = 1 << 20
 READERS: Final = 8
+LOADERS: Final = 256
 SMALL_MEMORY_MIB: Final = 32
 MODEL: Final = "model.safetensors"
 
@@ -101,8 +102,8 @@ def _read(path: Path) -> int:
     return checksum
 
 
-def _read_together(paths: Sequence[Path]) -> list[int]:
-    with ThreadPoolExecutor(READERS) as pool:
+def _read_together(paths: Sequence[Path], readers: int = READERS) -> list[int]:
+    with ThreadPoolExecutor(readers) as pool:
         return list(pool.map(_read, paths))
 
 
@@ -124,6 +125,10 @@ def tensors(folder: Path, _: int) -> object:
 
 def epoch(folder: Path, _: int) -> object:
     return _read_together(shuffled(folder))
+
+
+def many_loaders(folder: Path, count: int) -> object:
+    return _read_together(shuffled(folder)[:count], LOADERS)
 
 
 def in_order(folder: Path, count: int) -> object:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from bench.harness import job_loads as job
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
-from bench.harness.distance import DELAYS, TAIL_MS, Distant
+from bench.harness.distance import DELAY_MS, DELAYS, TAIL_MS, Distant
 from bench.harness.report import number, print_table, save_json
 from bench.harness.run import Bench
 from bench.peers import juicefs
@@ -31,6 +31,8 @@ from nokv.errors import ConfigError
 TITLE: Final = "A new mount on a simulated distant bucket"
 NO_TAIL: Final = "NoKV, no tail"
 NEEDED: Final = "files read"
+LONG_DELAY_MS: Final = 500
+"""With this delay, the requests in flight limit a load before two cores do."""
 
 
 class Read(NamedTuple):
@@ -59,6 +61,10 @@ LOADS: Final[dict[str, Read | Write]] = {
         *(job.more_samples, job.epoch, 10 * job.SMALL_MEMORY_MIB),
     ),
     "random": Read("{} random files, one in a hundred", job.thumbnails, job.at_random, 200),
+    "loaders": Read(
+        f"{{:,}} random files, {job.LOADERS} loaders, {LONG_DELAY_MS} ms a request",
+        *(job.thumbnails, job.many_loaders, 5 * job.LOADERS),
+    ),
     "import": Read("import numpy", job.packages, job.import_numpy),
     "stream": Read("stream {} MiB", job.model, job.stream, 512),
     "slow-tail": Read("stream {} MiB, 1 s for every hundredth request", job.model, job.stream, 512),
@@ -171,8 +177,8 @@ def _measure(bench: Bench, volumes: _Volumes, name: str) -> Figures:
         Line(f"{name}-requests", label, "requests"),
         Line(f"{name}-bytes", label, "MiB"),
     )
-    # JuiceFS would need minutes to store the 20,000 files, and the goal concerns only the bytes.
-    columns = [one for one in volumes.columns if (name, one) != ("random", JUICEFS)]
+    # JuiceFS would need minutes to store the 20,000 files, and no goal compares them with it.
+    columns = [one for one in volumes.columns if (load.data, one) != (job.thumbnails, JUICEFS)]
     folder = volumes.prepare(load, columns)
     right = load.run(folder, size) if isinstance(load, Read) else None
     columns += [NO_TAIL] * (name == "slow-tail" and NOKV in columns)
@@ -181,12 +187,14 @@ def _measure(bench: Bench, volumes: _Volumes, name: str) -> Figures:
         os.sync()
         with volumes.mounted(column, *options) as top:
             far.set_tail(0 if column == NO_TAIL else 1000 if name == "slow-tail" else TAIL_MS)
+            far.set_delay(LONG_DELAY_MS if name == "loaders" else DELAY_MS)
             before, start_s = far.counts(), time.perf_counter()
             if isinstance(load, Read):
                 assert load.run(top / folder.name, size) == right, f"{column} read other bytes"
             else:
                 load.run(folder, Path(tempfile.mkdtemp(dir=top)), size)
             found.seconds.add(turn, column, time.perf_counter() - start_s)
+            far.set_delay(DELAY_MS)
         # Counted after the mount has ended, so that reads ahead which were in flight count too.
         used = {key: value - before[key] for key, value in far.counts().items()}
         writes = isinstance(load, Write)
