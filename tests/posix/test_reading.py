@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.fuse, pytest.mark.mount]
 MIB = 1 << 20
 SIZE_MIB = 64
 
+NO_HEDGING = "from nokv.objects.transfer import hedging; hedging.CREDIT_MAX *= 0"
+
 MAPPING = """
 import hashlib, mmap, os, random, sys
 path, size, xattr = sys.argv[1], int(sys.argv[2]), sys.argv[3]
@@ -52,8 +54,15 @@ def reclaimed_pages() -> int:
 
 
 @pytest.fixture
-def mount(namespace: Namespace, check_log: Callable[..., None]) -> Iterator[Namespace]:
-    """A mount without the disk cache, whose misses also count as bytes that were read."""
+def mount(
+    namespace: Namespace, check_log: Callable[..., None], tmp_path: Path
+) -> Iterator[Namespace]:
+    """A mount without the disk cache, whose misses also count as bytes that were read.
+
+    It repeats no late GET, because those depend on the load of this machine.
+    """
+    (tmp_path / "sitecustomize.py").write_text(NO_HEDGING)
+    namespace.set_variable("PYTHONPATH", f"{tmp_path}:{os.environ.get('PYTHONPATH', tmp_path)}")
     check_log(namespace.log)
     namespace.mount("--cache-dir", "")
     yield namespace

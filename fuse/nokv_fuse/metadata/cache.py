@@ -237,12 +237,16 @@ class Cache:
     # ------------------------------------------------------------ the kernel's pages
 
     def keeps_pages(self, node: Node, generation: int, *, is_written: bool) -> bool:
-        """Note an OPEN, and return whether the kernel's pages of the file are still right."""
+        """Note an OPEN, and return whether the kernel's pages of the file are still right.
+
+        It has no pages at the first OPEN. If it dropped them all the same, it would also drop those
+        that other programs read meanwhile.
+        """
         is_cached = node.cached == generation != 0 and not is_written
         has_no_others = is_cached or node.caching is None
         node.caching = 0 if is_written else generation
         node.cached = node.caching if has_no_others else 0
-        return is_cached
+        return has_no_others and not is_written
 
     def used(self, node: Node, generation: int) -> None:
         """Note a request with a handle: the kernel drops older pages before it uses one."""

@@ -73,7 +73,7 @@ def test_the_kernel_keeps_pages_of_an_unchanged_file() -> None:
             await close(fs, opened.handle)
             return opened.flags == FOPEN_KEEP_CACHE
 
-        assert [await keeps(), await keeps()] == [False, True]
+        assert [await keeps(), await keeps()] == [True, True]
         await client.write_bytes("/f", b"two")
         assert [await keeps(), await keeps()] == [False, True]
         assert [await keeps(os.O_RDWR), await keeps(), await keeps()] == [False, False, True]

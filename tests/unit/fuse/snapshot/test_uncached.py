@@ -62,9 +62,9 @@ def test_the_kernel_may_keep_everything() -> None:
     async def test(_: AsyncClient, fs: LiveFilesystem) -> None:
         entry = await fs.lookup(ROOT, 1, b"f")
         assert entry.valid_s == FOREVER_S
-        for expected in (0, FOPEN_KEEP_CACHE):
+        for _turn in range(2):
             opened = await fs.open(ROOT, entry.node, os.O_RDONLY)
-            assert opened.flags == expected
+            assert opened.flags == FOPEN_KEEP_CACHE
             await fs.release(opened.handle, 0)
 
     run(test)
