@@ -36,6 +36,9 @@ T = TypeVar("T")
 
 UNTIL_DEADLINE: Final = frozenset[Operation]({"put", "get"})
 
+GROWTH: Final = 8
+"""A line gets so many times the bytes in its next round trip, if they would still be quick."""
+
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
@@ -82,7 +85,7 @@ class _Line:
 
     def __init__(self) -> None:
         self.room = ByteBudget(4 * BLOCK_BYTES)
-        """Limits the bytes in flight. Each quick transfer adds its size to the limit; a timeout
+        """Limits the bytes in flight. Each quick transfer raises the limit; a timeout
         lowers the limit to one block."""
         self.took_s = 0.0
         """Duration of the last attempt."""
@@ -138,8 +141,10 @@ class Retries:
                     result = await call()
                 line.moved_s = clock()
                 self._outcomes.error = ""
-                if line.moved_s - begun_s < policy.attempt_deadline_s / 2:
-                    line.room.resize(line.room.limit_bytes + n_bytes)
+                share = (line.moved_s - begun_s) / policy.attempt_deadline_s
+                if share < 1 / 2:
+                    factor = GROWTH if share * GROWTH < 1 / 2 else 2
+                    line.room.resize(line.room.limit_bytes + (factor - 1) * n_bytes)
                 return result
             except ObjectStoreError as error:
                 self._outcomes.failed(error)
