@@ -43,7 +43,7 @@ GOALS: Final = (
     ),
     Goal(
         "distant, mapped windows, time / bytes",
-        *(JUICEFS, "distance", {"windows": 1.15, "windows-bytes": 1}),
+        *(JUICEFS, "distance", {"windows": 1, "windows-bytes": 1.25}),
     ),
     Goal(
         "distant, stream / safetensors / shards, time",

@@ -33,6 +33,12 @@ RUN_BYTES_MIN: Final = 16 * BLOCK_BYTES
 LINE_BYTES_PER_S: Final = 1e9
 """The rate that one reader should reach, however long a request takes."""
 
+DISTANT_S: Final = 0.01
+"""A store is distant if no recent GET was faster."""
+
+IDLE_READS: Final = 4
+"""With more waiting reads, the line is busy, and further GETs would only cost processor time."""
+
 
 def reuse_blocks() -> None:
     """Let all threads of this process use the memory of earlier blocks for new ones."""
@@ -85,6 +91,7 @@ class Memory:
         self.metadata = DirectoryCache(0)
         """The cached directories. Blocks use the remaining memory."""
         self._blocks: dict[Block, None] = {}
+        self._readers = 0
         self._waiting: list[asyncio.Future[None]] = []
         self._prefetched = Prefetched(self)
         self._hedging = Hedging()
@@ -112,6 +119,11 @@ class Memory:
         """Add to the limit. A negative number sets memory aside for another process."""
         self.limit_bytes += n_bytes
         self._make_room(0)
+
+    @property
+    def is_line_idle(self) -> bool:
+        """Whether few reads wait for a distant store, so that only their delay matters."""
+        return self._readers <= IDLE_READS and self._hedging.fastest_s(SUM_BYTES) >= DISTANT_S
 
     def progress(self) -> asyncio.Future[None]:
         """Return a future for the next start or end of a publish, or release of a block or lock."""
@@ -172,6 +184,7 @@ class Memory:
     def use(self, block: Block) -> None:
         """Keep a block in memory until `used`."""
         block.readers += 1
+        self._readers += 1
         if block in self._blocks:
             self._blocks[block] = self._blocks.pop(block)
             self._end_read_ahead(block)
@@ -179,6 +192,7 @@ class Memory:
     def used(self, block: Block, n_bytes: int) -> None:
         """Note that a request has got so many bytes of a block."""
         block.readers -= 1
+        self._readers -= 1
         block.left_bytes -= n_bytes
         if block.left_bytes <= 0 and not block.readers:
             self.drop(block)

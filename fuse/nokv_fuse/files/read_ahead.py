@@ -8,6 +8,7 @@ run, the more is read ahead.
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import Final, Generic, Protocol, TypeVar
 
 from nokv.errors import Stale
@@ -23,8 +24,21 @@ WHOLE_BYTES: Final = 2 * SUM_BYTES
 LIBRARY_BYTES: Final = 8 * BLOCK_BYTES
 """So is a program or shared library up to this size: its page faults would wait one by one."""
 
+TWIN_S: Final = 0.001
+"""How long the first request of a page fault waits for the second."""
+
 RUNS: Final = 64
 """How many runs a file remembers."""
+
+SCATTERED_RUNS: Final = 4
+"""A file is read at random after so many short runs in a row."""
+
+PIECE_BYTES: Final = 2 * SUM_BYTES
+"""The GETs of a random read. Smaller ones would cost more processor time than they save."""
+
+WIDENED_MEMORIES: Final = 4
+"""Page faults get wider windows in a file of up to so many times the memory. In a larger one, the
+bytes would be dropped before a later fault could use them."""
 
 GIVEN: Final = 1 << 16
 """The most sub-blocks that a file tracks as cached by the kernel: 16 GiB."""
@@ -100,21 +114,53 @@ class BodyReader(Generic[B]):
             self._join_next(end)
         if offset // SUM_BYTES in self._given or len(self._given) > GIVEN:
             self._given.clear()  # the kernel has dropped pages
-        if run and not self._may_be_fault(offset, run):
+        precedes_fault = False
+        if self._is_scattered() and self._memory.is_line_idle:
+            precedes_fault = not run and await self._precedes_fault(offset, end)
+            if not precedes_fault:
+                self._begin_pieces(offset, end)
+        elif run and not self._may_be_fault(offset, run):
             self._go_ahead(offset, end + 2 * self._runs[end])
         self._begin_all(offset, self.body.size if self.body.size <= WHOLE_BYTES else end)
         part = await self._part(offset, end)
+        if precedes_fault:
+            self._widen(offset)
         is_library = (
             not offset and bytes(part[:4]) == b"\x7fELF" and self.body.size <= LIBRARY_BYTES
         )
         if is_library and not self._closed:
             self._begin_all(end, self._memory.run_bytes)
-        if offset + len(part) == end:
-            return part
+        return part if offset + len(part) == end else await self._complete(part, offset, end)
+
+    async def _complete(self, part: memoryview, offset: int, end: int) -> Data:
+        """Return [offset, end), which begins with `part`."""
         out = bytearray(part)
         while offset + len(out) < end:
             out += await self._part(offset + len(out), end)
         return out
+
+    def _is_scattered(self) -> bool:
+        """Return whether the latest runs are all short. Two windows may touch by chance."""
+        if len(self._runs) < SCATTERED_RUNS:
+            return False
+        return max(islice(reversed(self._runs.values()), SCATTERED_RUNS)) < 2 * READ_AHEAD_BYTES
+
+    async def _precedes_fault(self, offset: int, end: int) -> bool:
+        """Return whether a request is the first half of a window, and let the second go first."""
+        if end - offset != READ_AHEAD_BYTES // 2 or offset // SUM_BYTES in self._blocks:
+            return False
+        await asyncio.sleep(TWIN_S)
+        return end not in self._runs
+
+    def _begin_pieces(self, offset: int, end: int) -> None:
+        """Begin to fetch [offset, end) in parallel pieces, because each GET has a limited rate."""
+        for start in range(offset - offset % SUM_BYTES, end, PIECE_BYTES):
+            self._begin_all(start, min(start + PIECE_BYTES, end))
+
+    def _widen(self, offset: int) -> None:
+        """Begin to fetch bytes before a window. A fault behind it would still lack its own half."""
+        if not self._closed and self.body.size <= WIDENED_MEMORIES * self._memory.limit_bytes:
+            self._begin_all(offset - min(READ_AHEAD_BYTES // 2, offset % BLOCK_BYTES), offset)
 
     def _join_next(self, end: int) -> None:
         """Continue a run behind an earlier one that it has reached, which the kernel will skip.

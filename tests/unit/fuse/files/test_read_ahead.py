@@ -13,12 +13,21 @@ from tests.unit.fuse.calls import ROOT, close, make, write
 
 from nokv.client import AsyncClient, ClientConfig
 from nokv.errors import ObjectStoreDenied
+from nokv.objects.transfer import hedging
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
+from nokv_fuse.files import memory
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.live.filesystem import LiveFilesystem
 
 MIB = 1 << 20
 Test = Callable[[Cluster, AsyncClient, LiveFilesystem], Awaitable[None]]
+
+
+@pytest.fixture(autouse=True)
+def _near_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the load of this machine from changing the requests."""
+    monkeypatch.setattr(memory, "DISTANT_S", 1e6)
+    monkeypatch.setattr(hedging, "CREDIT_MAX", 0)
 
 
 def run(test: Test, memory_bytes: int = 256 * MIB) -> None:
@@ -228,3 +237,25 @@ def test_a_shared_library_is_fetched_after_its_header() -> None:
         await close(fs, handle)
 
     run(test)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(("memory_mib", "widened"), [(256, [4]), (3, [])])
+def test_a_random_fault_at_a_distance_gets_its_half_first_and_in_pieces(
+    monkeypatch: pytest.MonkeyPatch, memory_mib: int, widened: list[int]
+) -> None:
+    monkeypatch.setattr(memory, "DISTANT_S", 0)
+    data, fault = random.Random(6).randbytes(BLOCK_BYTES), 2 * MIB + 4096
+
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, data * 4)
+        for number in range(4, 8):
+            await fs.read(handle, number * MIB, SUM_BYTES)
+        lengths = record(cluster)
+        halves = await asyncio.gather(*(fs.read(handle, at, MIB) for at in (fault - MIB, fault)))
+        assert b"".join(halves) == data[fault - MIB : fault + MIB]
+        await asyncio.gather(*(block.data for block in fs.memory._blocks))
+        assert [length // SUM_BYTES for length in lengths] == [2, 2, 1, 4, *widened]
+        await close(fs, handle)
+
+    run(test, memory_mib * MIB)
