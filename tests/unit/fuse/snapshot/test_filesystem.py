@@ -11,6 +11,7 @@ import struct
 import tracemalloc
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import accumulate
 from unittest import mock
 
 import pytest
@@ -401,4 +402,26 @@ def test_the_mount_notices_that_its_snapshot_is_closed_or_has_ended(
             assert (await fs.getattr(ROOT, directory, None)).valid_s == 0
 
     monkeypatch.setattr(access, "CHECK_S", 0.0)
+    run(test)
+
+
+def test_reads_in_flight_fill_the_memory_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "UNCOUNTED_MAX", 1)
+    size, changes = MIB // 4, list[int]()
+
+    async def view(*_: object) -> bytes:
+        changes.append(1)
+        for _turn in range(20):
+            await asyncio.sleep(0)
+        changes.append(-1)
+        return bytes(size)
+
+    async def test(_: Cluster, client: AsyncClient) -> None:
+        await client.publish("/a/many", {str(n): bytes(size) for n in range(12)})
+        fs = await mounted(client, MIB + size // 2)
+        found = [await find(fs, b"many", b"%d" % n) for n in range(12)]
+        monkeypatch.setattr(files.SnapshotBody, "view", view)
+        await asyncio.gather(*(fs.read(node, 0, size) for node in found))
+        assert max(accumulate(changes)) == 1 + MIB // size
+
     run(test)
