@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import resource
 from typing import Any, Final, NamedTuple
 
 from nokv.client.inner import AnyPath
 from nokv.errors import UsageError
+from nokv.types.limits import SUM_BYTES
 from nokv.types.values import Caller
 from nokv_fuse.kernel.callers import as_token
+from nokv_fuse.kernel.device import BACKGROUND, WRITE_BYTES
 from nokv_fuse.live.context import MEMORY_BYTES, VALID_S
 from nokv_fuse.writeback.workspace import SESSION_S
 
@@ -17,7 +20,13 @@ SMALL_OBJECTS_BYTES: Final = 4 << 20
 change makes the mount read the file again. Larger reads only use `--memory`."""
 
 PARALLEL: Final = 64
-"""GETs and PUTs in flight, each. For large ones, the memory is the lower limit."""
+"""PUTs in flight. For large ones, the memory is the lower limit."""
+
+READS_MAX: Final = 1024
+"""The most reads in flight. So many keep a processor busy even if each takes 300 ms."""
+
+FILES_PER_READ: Final = 4
+"""Descriptors for each of them. Prefetches, repeated GETs and the disk cache need some too."""
 
 DIRECT: Final = "direct"
 """The binding of this package, as opposed to `pyfuse3`."""
@@ -63,13 +72,32 @@ class Settings(NamedTuple):
     """The reader processes of a snapshot; None: as many as fit, under load."""
 
 
+def requests_for(memory_bytes: int, *, read_only: bool) -> int:
+    """Return how many background requests the kernel may have in flight.
+
+    A READ takes no memory while it waits for some, but the WRITE of a mapping brings its bytes.
+    """
+    return max(
+        BACKGROUND, min(memory_bytes // (SUM_BYTES if read_only else WRITE_BYTES), READS_MAX)
+    )
+
+
+def raise_file_limit() -> None:
+    """Let this process open a connection for each read, as far as its hard limit allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = min(2 * FILES_PER_READ * READS_MAX, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
+
+
 def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:
     """Return the fields of `ClientConfig` for the client that serves a mount."""
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limits = {
         "store_deadline_s": wait_s,
         "cache_bytes": SMALL_OBJECTS_BYTES,
         "cache_writes": True,
         "parallel": PARALLEL,
+        "parallel_gets": min(files // FILES_PER_READ, READS_MAX),
     }
     return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
 

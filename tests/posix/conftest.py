@@ -76,6 +76,7 @@ DIRECT_MODULES: Final = {
     "test_comparing_faults",
     "test_fstab",
     "test_readers",
+    "test_in_flight",
     "test_runs",
     "test_sandbox",
     "test_sessions",

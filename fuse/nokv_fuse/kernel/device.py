@@ -28,7 +28,7 @@ from nokv_fuse.values import PAGE_BYTES, READ_AHEAD_BYTES, SENT_NS
 WRITE_BYTES: Final = 1 << 20
 """The largest WRITE and READ; the kernel splits longer ones."""
 BACKGROUND: Final = 64
-"""How many read-aheads and releases the kernel sends at once."""
+"""How many read-aheads and releases the kernel may send at once, at least."""
 BURST: Final = 16
 """How many requests are read before the event loop does something else."""
 LARGE_BYTES: Final = 128 << 10
@@ -105,6 +105,7 @@ class Device:
         made: mounts.Made | None = None,
         is_immutable: bool = False,
         agreed: Agreed | None = None,
+        background: int = BACKGROUND,
     ) -> None:
         """Mount `directory`, and agree with the kernel on what both support.
 
@@ -115,6 +116,7 @@ class Device:
             made: a mount of another namespace, to use instead.
             is_immutable: nothing ever changes, and the kernel alone checks the permissions.
             agreed: an earlier process has served `made`, with this result of INIT.
+            background: how many read-aheads, releases and writes of mappings may be in flight.
 
         Raises:
             ConfigError: this machine or user cannot mount.
@@ -136,7 +138,7 @@ class Device:
             self._wanted = self._wanted & ~InitFlag.ATOMIC_O_TRUNC | InitFlag.CACHE_SYMLINKS
         if agreed is None:
             try:
-                agreed = self._negotiate()
+                agreed = self._negotiate(background)
             except BaseException:
                 os.close(self._fd)
                 mounts.unmount(directory, force=True)
@@ -160,7 +162,7 @@ class Device:
         if shared and not mounts.is_shared():
             self.warnings.append(mounts.NOT_SHARED)
 
-    def _negotiate(self) -> Agreed:
+    def _negotiate(self, background: int) -> Agreed:
         length = os.readv(self._fd, [self._buffer])
         message = self._buffer[:length]
         header = protocol.decode_header(message)
@@ -171,7 +173,7 @@ class Device:
         skipped = tuple(opcode for opcode, flag in SKIPPED.items() if offered & flag == flag)
         answer = protocol.encode_init(
             min(asked.minor, protocol.MINOR),
-            *(READ_AHEAD_BYTES, self._wanted & offered, WRITE_BYTES, BACKGROUND),
+            *(READ_AHEAD_BYTES, self._wanted & offered, WRITE_BYTES, background),
         )
         self.reply(header.unique, answer)
         prunes, resends = asked.minor >= protocol.MINOR_PRUNE, bool(offered & InitFlag.HAS_RESEND)

@@ -33,7 +33,7 @@ from nokv_fuse.process.startup_checks import avoid, need_format, need_visible_st
 from nokv_fuse.process.succession import Succession
 from nokv_fuse.readers.limits import automatic_count
 from nokv_fuse.readers.pool import Pool
-from nokv_fuse.settings import DIRECT, Settings, with_token
+from nokv_fuse.settings import DIRECT, Settings, requests_for, with_token
 from nokv_fuse.snapshot.access import is_open_to_all, watch_access
 from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
 from nokv_fuse.snapshot.lease import leased
@@ -219,7 +219,13 @@ def _mount(
     checks, shared = how.squash != "all" and not how.is_private, not how.is_private
     if how.binding == DIRECT:
         return Device(
-            source, directory, flags, kernel_checks=checks, shared=shared, is_immutable=is_immutable
+            source,
+            directory,
+            flags,
+            kernel_checks=checks,
+            shared=shared,
+            is_immutable=is_immutable,
+            background=requests_for(how.memory_bytes, read_only=bool(flags & MS_RDONLY)),
         )
     from nokv_fuse.bindings.pyfuse import Pyfuse
 

@@ -27,7 +27,7 @@ from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.serve import answer
 from nokv_fuse.process.signals import BUSY_POLL_S, Stopper
 from nokv_fuse.process.succession import Succession
-from nokv_fuse.settings import Settings, limits_of
+from nokv_fuse.settings import Settings, limits_of, raise_file_limit
 from nokv_fuse.snapshot.lease import keep_renewing
 from nokv_fuse.values import FAILURES, ROOT_NODE
 
@@ -107,6 +107,7 @@ async def _inherit(
 ) -> tuple[AsyncClient, Tables]:
     """Connect to the cluster of the mount, and return its last tables."""
     how = Settings(**start["how"])
+    raise_file_limit()
     limits = limits_of(how.wait_s, write_back=how.write_back)
     config = ClientConfig(deadline_s=start["deadline_s"], agent=f"nokv-cli:{os.getpid()}", **limits)
     addresses = dict.fromkeys([*how.cluster.split(","), *tables.start.addresses])

@@ -248,7 +248,7 @@ def _mount(options: argparse.Namespace) -> int:
     from nokv_fuse.process.keeper_channel import split
     from nokv_fuse.process.serve import LOG_FORMAT, run
     from nokv_fuse.process.startup_checks import avoid
-    from nokv_fuse.settings import Settings, limits_of
+    from nokv_fuse.settings import Settings, limits_of, raise_file_limit
 
     check_memory(options.memory)
     if options.metrics and not is_loopback(parse_address(options.metrics)[0]):
@@ -270,6 +270,7 @@ def _mount(options: argparse.Namespace) -> int:
     options.cluster = options.addresses or options.cluster
     # Each request names its own caller. This one publishes what programs have written.
     wait_s = options.wait or FOREVER_S
+    raise_file_limit()
     limits = limits_of(wait_s, write_back=options.write_back)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
     source, cluster = options.source, find_cluster(options)[0]

@@ -17,7 +17,7 @@ from typing import Final
 from yarl import URL
 
 HEAD_BYTES_MAX: Final = 8192
-IDLE_MAX: Final = 64
+IDLE_MAX: Final = 1024
 
 
 class PlainRanges:
