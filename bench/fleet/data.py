@@ -160,7 +160,9 @@ def _measure(bench: Bench, stack: ExitStack) -> dict[str, Figures]:
             names = (f"{label}_{one:05}.jpeg" for one in range(PER_DIRECTORY))
             fs.publish(f"/data/{label}", {one: _contents(f"{label}/{one}") for one in names})
         fs.snapshots.create("/data", "data", hold=True)
-        secret = fs.tokens.create("job", read="/data", write="/runs", user=1000, clients=4000).secret
+        secret = fs.tokens.create(
+            "job", read="/data", write="/runs", user=1000, clients=4000
+        ).secret
     found = {}
     for column, token in {"keys": "", "token": secret}.items():
         machines = [bench.scratch(stack) for _ in range(MACHINES)]
