@@ -42,9 +42,6 @@ async def through_fsspec(bench: Bench) -> None:
 
 async def agent_grep(bench: Bench) -> None:
     """Search files as agents do."""
-    if bench.model:
-        await _asked_by_model(bench, *bench.model)
-        return
     with ExitStack() as stack:
         store = LocalStore(bench.scratch(stack))
         names = [f"grep/{number:05}/0" for number in range(grep.FILES)]
@@ -57,6 +54,9 @@ async def agent_grep(bench: Bench) -> None:
 
 async def asked(bench: Bench) -> None:
     """Answer questions about runs as agents do."""
+    if bench.model:
+        await _asked_by_model(bench, *bench.model)
+        return
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 1)
         folder = bench.scratch(stack)
