@@ -233,7 +233,7 @@ def refuse_initialised(data_dir: Path) -> None:
 def new_volume(store: StoreSpec) -> Volume:
     """Return a volume with a random id. Raises ConfigError if the store is invalid."""
     if store.kind not in {"local", "s3", "azure"}:
-        raise ConfigError(f"unknown store kind {store.kind!r}", hint="use 'local' or 's3'")
+        raise ConfigError(f"unknown store kind {store.kind!r}", hint="use local, s3 or azure")
     if not store.bucket:
         raise ConfigError("no bucket is given", hint="name a bucket, or a local directory")
     if store.kind == "local" and not Path(store.bucket).is_absolute():
