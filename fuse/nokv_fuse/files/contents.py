@@ -69,7 +69,7 @@ class Unpublished:
         self.clears_set_id = False
         self.changed_ns = 0
         self.is_closed = False
-        """Whether the upload of all its bytes has begun before its publish."""
+        """Whether the upload of its bytes has begun before its publish."""
 
     @property
     def has_body(self) -> bool:

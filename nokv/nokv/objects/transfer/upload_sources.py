@@ -127,11 +127,10 @@ class Buffers:
 
     def __init__(self, buffers: Sequence[Data]) -> None:
         self._views = [memoryview(one) for one in reversed(buffers)]
-        self.remaining: int | None = sum(map(len, buffers))
+        self.remaining = sum(map(len, buffers))
 
     async def read(self, n_bytes: int) -> Data:
         """Return the next bytes."""
-        assert self.remaining is not None
         parts = []
         while n_bytes and self._views:
             view = self._views.pop()

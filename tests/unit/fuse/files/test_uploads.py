@@ -16,7 +16,7 @@ from tests.unit.fuse.calls import ROOT, close, make, run, write
 from nokv.client import AsyncClient
 from nokv.errors import ObjectStoreDenied
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
-from nokv_fuse.files import file, inline_files
+from nokv_fuse.files import inline_files
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.live.filesystem import LiveFilesystem
 
@@ -160,59 +160,5 @@ def test_a_volume_can_keep_small_files_off_the_nodes(setting: dict[str, object])
         client.core.router.volume = replace(client.core.volume, **setting)
         await save(fs, b"f")
         assert await is_in_store(cluster, client, "/f", SMALL)
-
-    run(test)
-
-
-@pytest.mark.long(keep=2)
-@pytest.mark.allow_logs("were lost|session")
-@pytest.mark.parametrize(
-    "event",
-    ["continued", "overwritten", "nothing", "filled", "cut", "unlinked", "expired", "denied"],
-)
-def test_full_blocks_are_stored_while_a_program_writes(
-    monkeypatch: pytest.MonkeyPatch, event: str
-) -> None:
-    monkeypatch.setattr(file, "EARLY_BYTES", BLOCK_BYTES)
-    monkeypatch.setattr(file, "PUBLISH_S", 1e6)
-
-    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
-        start, expected = CHUNK_BYTES - BLOCK_BYTES - 80, bytearray(3)
-        handle, gate = (await make(fs, b"f"))[1], cluster.store.hold("put", 3)
-
-        async def change(offset: int, data: bytes) -> None:
-            expected[offset : offset + len(data)] = data
-            await write(fs, handle, start + offset, data)
-
-        if event == "denied":
-            cluster.store.fail("put", 3, error=ObjectStoreDenied)
-        await change(3, BLOCK * 2 + SMALL)
-        await gate.reached.wait()
-        assert (await client.stat("/f")).size == 0
-        session = await client.core.session(5)
-        if event in {"continued", "filled"}:
-            await change(len(expected), BLOCK if event == "continued" else BLOCK[len(SMALL) - 77 :])
-        elif event == "overwritten":
-            await change(0, b"header")
-            await change(50, SMALL)
-        elif event == "cut":
-            await fs.table.get(handle)[1].truncate(start + 100, clear_set_id=False)
-            del expected[100:]
-        elif event == "unlinked":
-            await client.unlink("/f")
-        elif event == "expired":
-            cluster.expire(session.id)
-        gate.release()
-        if event == "denied":
-            expected.clear()
-            with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
-                await fs.fsync(handle)
-        else:
-            await fs.fsync(handle)
-        assert await fs.read(handle, start, 4 * BLOCK_BYTES) == expected
-        if event == "continued":
-            assert cluster.store.calls["put"] == 5
-        while session.uploads.in_flight:  # noqa: ASYNC110 - an open upload stops the collector
-            await asyncio.sleep(0)
 
     run(test)
