@@ -17,10 +17,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from nokv.backup.first_start import CLUSTERS
 from nokv.backup.manage import names_of
 from nokv.errors import ConfigError, ObjectMissing
 from nokv.objects.interface import ObjectStore
+from nokv.objects.layout import CLUSTERS
 from nokv.server.datadir import MemberAddress
 from nokv.types.values import Volume
 

@@ -16,8 +16,8 @@ from typing import Final
 
 from nokv.backup.manage import names_of
 from nokv.objects.interface import ObjectStore
+from nokv.objects.layout import EPOCHS
 
-EPOCHS: Final = "epochs/"
 _FILE: Final = re.compile(r"(.+)-([0-9a-f]{8})\.json")
 
 

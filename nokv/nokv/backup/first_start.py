@@ -8,15 +8,13 @@ epoch.
 from __future__ import annotations
 
 import logging
-from typing import Final
 
 from nokv.backup.manage import names_of
 from nokv.errors import ForeignVolume, ObjectStoreDenied, ObjectStoreFull
 from nokv.objects.interface import ObjectStore
+from nokv.objects.layout import CLUSTERS
 
 log = logging.getLogger("nokv.worker")
-
-CLUSTERS: Final = "clusters/"
 
 
 async def first_starts(store: ObjectStore, cluster: str) -> list[str]:

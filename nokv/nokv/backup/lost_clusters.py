@@ -16,9 +16,9 @@ import msgspec
 from nokv.backup.manage import names_of, restored
 from nokv.errors import ForeignVolume, ObjectMissing
 from nokv.objects.interface import ObjectStore
+from nokv.objects.layout import GONE
 
 FORMAT: Final = 1
-GONE: Final = "gone/"
 ADOPTED: Final = "has the volume"
 """In the reason why a cluster that was declared gone is not ready."""
 UNKNOWN: Final = "unknown"

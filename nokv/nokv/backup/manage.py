@@ -38,12 +38,12 @@ from nokv.errors import (
 )
 from nokv.kv.image import ImageInfo, verify_image
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
+from nokv.objects.layout import BACKUPS
 from nokv.paging import Pages
 from nokv.progress import report_step
 from nokv.types.reads import BackupRow
 from nokv.types.sources import Source
 
-BACKUPS: Final = "backups/"
 KNOWN_MAX: Final = 8
 """Maximum number of backups named in an error."""
 

@@ -31,6 +31,14 @@ VOLUME_OBJECT = "volume.json"
 STREAMS_PREFIX = "streams/"
 """Has the continuous backups."""
 
+BACKUPS = "backups/"
+CLUSTERS = "clusters/"
+EPOCHS = "epochs/"
+GONE = "gone/"
+
+PLACES = (BLOCKS_PREFIX, STREAMS_PREFIX, VOLUME_OBJECT, BACKUPS, CLUSTERS, EPOCHS, GONE)
+"""Where a volume keeps objects."""
+
 PROBES_PREFIX = "probes/"
 """The prefix of the objects with which a signer tries the store. It deletes them at once."""
 

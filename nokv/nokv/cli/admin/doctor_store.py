@@ -13,10 +13,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from nokv.backup.epochs import EPOCHS
-from nokv.backup.first_start import CLUSTERS
-from nokv.backup.lost_clusters import GONE
-from nokv.backup.manage import BACKUPS
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
 from nokv.cli.signals import cancelled_by_signals
@@ -24,7 +20,11 @@ from nokv.errors import ConfigError, ObjectMissing, ObjectStoreError, ObjectStor
 from nokv.local.folder import Store
 from nokv.objects.azure.settings import read_credentials
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX
-from nokv.objects.layout import BLOCKS_PREFIX, PROBES_PREFIX, STREAMS_PREFIX, VOLUME_OBJECT
+from nokv.objects.layout import (
+    BLOCKS_PREFIX,
+    PLACES,
+    PROBES_PREFIX,
+)
 from nokv.objects.presign import Presigner, probe
 from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import lifecycle
@@ -36,8 +36,6 @@ from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
 
-PLACES: Final = (BLOCKS_PREFIX, STREAMS_PREFIX, VOLUME_OBJECT, BACKUPS, CLUSTERS, EPOCHS, GONE)
-"""Where a volume keeps objects."""
 ROUNDS: Final = 10
 RACERS: Final = 8
 AT_ONCE: Final = 16

@@ -783,8 +783,7 @@ def _stopped(stopped: int, nodes: int, path: Path) -> str:
 def _is_shared(folder: ClusterFolder) -> bool:
     """Return whether another cluster, not declared gone, may need the store in a folder."""
     from nokv.backup.format import MARK
-    from nokv.backup.lost_clusters import GONE
-    from nokv.backup.manage import BACKUPS
+    from nokv.objects.layout import BACKUPS, GONE
 
     store = folder.path / "store"
     restored = {path.stem.removeprefix(MARK) for path in store.glob(f"{BACKUPS}**/{MARK}*")}

@@ -10,9 +10,10 @@ from typing import Final, Protocol
 from nokv.backup.create import create_backup
 from nokv.backup.format import parse_hold, parse_place
 from nokv.backup.lost_clusters import stated
-from nokv.backup.manage import BACKUPS, clear, complete, marks_of, names_of, place_of_row
+from nokv.backup.manage import clear, complete, marks_of, names_of, place_of_row
 from nokv.errors import AlreadyExists, ConfigError, ForeignVolume, NokvError
 from nokv.objects.interface import ObjectStore
+from nokv.objects.layout import BACKUPS
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
 from nokv.server.worker.garbage_collector import Node
