@@ -45,6 +45,7 @@ jobs:
           - test-console
           - test-gateway
           - test-images
+          - test-readers
           - test-stores
           - test-libraries
           - test-pythons
