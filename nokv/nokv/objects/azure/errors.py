@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from nokv.errors import (
+    ObjectCorrupt,
     ObjectMissing,
     ObjectStoreDenied,
     ObjectStoreError,
@@ -32,6 +33,8 @@ def typed_error(operation: str, name: str, container: str, error: Exception) -> 
     if answer.code in ("BlobArchived", "BlobBeingRehydrated"):
         hint = "rehydrate it: az storage blob set-tier"
         return ObjectUnreadable(f"{where}: the object is archived ({answer.code})", hint=hint)
+    if "StartTooLarge" in str(error):  # Azurite accepts a range that begins at the end
+        return ObjectCorrupt(f"{where}: it is shorter than the requested range")
     if in_batch := re.search(r"\(code: (\d{3})\)", str(error)):
         error = s3.Refused(answer := s3.Answer(int(in_batch[1]), "", "inside a batch", ""))
     found = s3.typed_error(operation, name, container, error)
