@@ -9,7 +9,7 @@ import threading
 import pytest
 from tests.unit.objects.s3_mock import Answer, error, listing, refuse, s3_mock
 
-from nokv.cli.admin import doctor_store
+from nokv.admin import store_checks
 from nokv.cli.main import main
 from nokv.objects.presign import Flaws
 from nokv.objects.s3 import lifecycle
@@ -93,7 +93,7 @@ def mock(monkeypatch):
         "ROUNDS": 2,
         "BLOCKS": 1,
     }.items():
-        monkeypatch.setattr(doctor_store, name, value)
+        monkeypatch.setattr(store_checks, name, value)
     with s3_mock(serve) as server:
         server.socket.listen(64)
         objects, lock = server.buckets["bucket"], threading.Lock()
@@ -172,8 +172,8 @@ WARNINGS = [
     [*(("failure", *one) for one in FAILURES), *(("warning", *one) for one in WARNINGS)],
 )
 def test_each_flaw_is_noticed(doctor, mock, monkeypatch, level, subject, flaw):
-    monkeypatch.setattr(doctor_store, "probe", lambda *_: asyncio.sleep(0, Flaws("", "")))
-    monkeypatch.setattr(doctor_store, "AT_ONCE", 1)  # so each racer reads its own bytes
+    monkeypatch.setattr(store_checks, "probe", lambda *_: asyncio.sleep(0, Flaws("", "")))
+    monkeypatch.setattr(store_checks, "AT_ONCE", 1)  # so each racer reads its own bytes
     mock.rules.insert(0, lambda request: flaw(request, mock.buckets["bucket"]))
     assert doctor("s3://bucket/v", mock.url)[subject]["level"] == level
 

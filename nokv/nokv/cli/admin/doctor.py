@@ -71,14 +71,24 @@ def _doctor(options: argparse.Namespace) -> int:
 def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
     import asyncio
 
-    from nokv.cli.admin import doctor_store
+    from nokv.admin import store_checks
+    from nokv.cli.admin.doctor_local import Finding
+    from nokv.cli.signals import cancelled_by_signals
+
+    def show(one: store_checks.Finding) -> None:
+        on_finding(Finding(one.level, one.subject, output.shown(one.text), one.advice))
+
+    async def check() -> None:
+        place = new_store(options)
+        with cancelled_by_signals():
+            await store_checks.run(place, place.kms_key, show, is_thorough=options.thorough)
 
     if options.config or options.dir:
         raise UsageError("--store checks only the bucket", hint="leave out --config and --dir")
     if {"?", "@"} & set(options.store + options.endpoint):  # other errors would repeat them
         hint = "write s3://bucket/prefix or az://container/prefix, and put keys into variables"
         raise UsageError("--store and --endpoint must not contain credentials", hint=hint)
-    asyncio.run(doctor_store.run(new_store(options), on_finding, is_thorough=options.thorough))
+    asyncio.run(check())
 
 
 def _check_installation(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:

@@ -11,13 +11,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from nokv.cli import output
-from nokv.cli.admin.doctor_local import Finding
-from nokv.cli.signals import cancelled_by_signals
 from nokv.errors import ConfigError, ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
-from nokv.local.folder import Store
 from nokv.objects.azure.settings import read_credentials
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX
 from nokv.objects.layout import (
@@ -30,11 +26,12 @@ from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import lifecycle
 from nokv.objects.s3.boto_client import BotoClient
 from nokv.objects.stores.azure import AzureStore
-from nokv.objects.stores.open import open_plain
+from nokv.objects.stores.open import Location, open_plain
 from nokv.objects.stores.s3 import S3Store
 from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
+from nokv.types.values import Volume
 
 ROUNDS: Final = 10
 RACERS: Final = 8
@@ -48,6 +45,15 @@ Verdict = tuple[str, str]
 """A level, and what was found."""
 
 
+class Finding(NamedTuple):
+    """The result of one check. Its level is "ok", "warning" or "failure"."""
+
+    level: str
+    subject: str
+    text: str
+    advice: str = ""
+
+
 class _Broken(Exception):
     """The store has given a wrong answer."""
 
@@ -57,7 +63,9 @@ def _expect(holds: object, otherwise: str) -> None:
         raise _Broken(otherwise)
 
 
-async def run(place: Store, on_finding: Callable[[Finding], None], *, is_thorough: bool) -> None:
+async def run(
+    place: Location, kms_key: str, on_finding: Callable[[Finding], None], *, is_thorough: bool
+) -> None:
     """Check a store below a new prefix, and remove the objects of the check.
 
     Raises:
@@ -66,15 +74,14 @@ async def run(place: Store, on_finding: Callable[[Finding], None], *, is_thoroug
     if place.kind == "local":
         hint = f"for a directory, run: nokv doctor --dir {Path(place.bucket)}"
         raise ConfigError("--store checks a bucket", hint=hint)
-    if flaw := kms_key_flaw(place.kms_key, place.kind):
+    if flaw := kms_key_flaw(kms_key, place.kind):
         raise ConfigError(flaw, hint="correct --kms-key")
-    checks = _Checks(place)
-    with cancelled_by_signals():
-        try:
-            async for finding in checks.findings(is_thorough=is_thorough):
-                on_finding(checks.without_secrets(finding))
-        finally:
-            on_finding(checks.without_secrets(await checks.clean_up()))
+    checks = _Checks(place, kms_key)
+    try:
+        async for finding in checks.findings(is_thorough=is_thorough):
+            on_finding(checks.without_secrets(finding))
+    finally:
+        on_finding(checks.without_secrets(await checks.clean_up()))
 
 
 async def _each(names: Sequence[str], work: Callable[[str], Awaitable[object]]) -> None:
@@ -99,12 +106,19 @@ async def _each(names: Sequence[str], work: Callable[[str], Awaitable[object]]) 
 
 
 class _Checks:
-    def __init__(self, place: Store) -> None:
-        self._place = place
+    def __init__(self, place: Location, kms_key: str) -> None:
+        self._place, self._kms_key = place, kms_key
         self._prefix = f"{place.prefix}{PROBES_PREFIX}doctor-{secrets.token_hex(8)}/"
         open_plain(place)  # its errors name the given prefix
-        own = Store(place.kind, place.bucket, place.endpoint, self._prefix, place.region)
-        plain = open_plain(own, kms_key=place.kms_key)
+        own = Volume(
+            "",
+            place.kind,
+            endpoint=place.endpoint,
+            bucket=place.bucket,
+            prefix=self._prefix,
+            region=place.region,
+        )
+        plain = open_plain(own, kms_key=kms_key)
         assert isinstance(plain, S3Store | AzureStore)
         self._plain, self._store = plain, RetryingStore(plain)
         self._names: set[str] = set()
@@ -128,7 +142,7 @@ class _Checks:
             "versioning": (self._versioning, "the collector would free no space"),
             "throughput": (self._throughput, "large files could not be stored or read"),
         }
-        if not self._place.kms_key:
+        if not self._kms_key:
             del checks["encryption"]
         for subject, (check, harm) in checks.items():
             try:
@@ -166,7 +180,7 @@ class _Checks:
                 hidden += filter(None, self._plain.settings.last_keys or ())
         patterns = [rf"(?<!\w){re.escape(one)}(?!\w)" for one in hidden]
         patterns += [r"(?<=://)[^/\s]+(?=@)", r"(?i:(?<=signature=)|(?<=sig=))[^&\s]+"]
-        return finding._replace(text=output.shown(re.sub("|".join(patterns), "***", finding.text)))
+        return finding._replace(text=re.sub("|".join(patterns), "***", finding.text))
 
     async def _put(self, name: str, data: bytes = b"x") -> None:
         self._names.add(name)
@@ -358,7 +372,9 @@ class _Checks:
         for work in put, get:
             begun_s = time.perf_counter()
             await _each([f"large/{number}" for number in range(BLOCKS)], work)
-            rates.append(output.size(int(BLOCKS * BLOCK_BYTES / (time.perf_counter() - begun_s))))
+            rates.append(
+                f"{BLOCKS * BLOCK_BYTES / 2**20 / (time.perf_counter() - begun_s):.1f} MiB"
+            )
         return "ok", f"{rates[0]}/s up and {rates[1]}/s down, with {BLOCKS} blocks at once"
 
 
