@@ -467,7 +467,7 @@ def _encrypt(kv: KV, volume: Volume, store: ObjectStore, given: str | None) -> N
         raise ConfigError(flaw, hint="correct --kms-key")
     stored = decode_kms_key(kv.get(Family.META, keys.KMS_KEY))
     key = (stored if given is None and volume.kind not in WITHOUT_KMS else given) or ""
-    if stored is not None:  # otherwise the worker records it
+    if stored is not None:  # otherwise the leader records it
         kv.write(Family.META, [(keys.KMS_KEY, msgspec.msgpack.encode(key))])
     if s3 := _s3(store):
         s3.use_kms_key(key)

@@ -31,6 +31,7 @@ from nokv.types.commands import (
     TrimEvents,
 )
 from nokv.types.delegations import EndRecalls
+from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.results import Reaped, Result
@@ -85,7 +86,10 @@ class LeaderDuties:
         disks_full: Callable[[], bool] = lambda: False,
         disks_low: Callable[[], bool] = lambda: False,
         is_new: bool = False,
+        kms_key: str = "",
     ) -> None:
+        self._kms_key = kms_key
+        """The key of `nokv init`, which the first state format cannot hold."""
         self._is_new = is_new
         """Whether the volume was created with continuous backup as the default."""
         self._machine = machine
@@ -111,10 +115,9 @@ class LeaderDuties:
         self._last_drop = 0, 0
         """The number of the next drop, and the version at which that was first seen."""
         self._progress_due_ns = self._trim_due_ns = self._leases_due_ns = 0
-        self._schedules_due_ns = 0
+        self._schedules_due_ns = self._flatten_due_ns = 0
         self._schedules: dict[int, int] = {}
         """The schedules that are due, each with the time of its next attempt."""
-        self._flatten_due_ns = 0
         self._search = Search()
         """The current search for a view to flatten; each tick continues it."""
         self._busy: set[str] = set()
@@ -131,8 +134,7 @@ class LeaderDuties:
         self._shares = False
         """Whether clients were active between the last two ticks."""
         self._refilled_ns = 0
-        self._seen_version = 0
-        self._seen_steps = 0
+        self._seen_version = self._seen_steps = 0
         """Values at the last tick."""
         self.reaps_total = 0
         self.reaped_total = 0
@@ -197,6 +199,7 @@ class LeaderDuties:
         self._run_schedules(now_ns)
         self._raise_format()
         self._reserve_names(self._machine.format)
+        self._record_kms_key(self._machine.format)
         if now_ns >= self._trim_due_ns:
             self._trim_due_ns = now_ns + TRIM_PERIOD_NS
             self._trim(now_ns)
@@ -229,6 +232,7 @@ class LeaderDuties:
             if "format" in self._busy:
                 # In the same entry: clients that see the new format find the directory.
                 self._reserve_names(common)
+                self._record_kms_key(common)
                 if self._is_new and in_force < SetStreaming.SINCE <= common:
                     self._propose("stream", SetStreaming(is_on=True, if_unset=True))
 
@@ -240,6 +244,11 @@ class LeaderDuties:
             self._reserved = True
             if not self._machine.has_reserved():
                 self._propose("reserve", ReserveNames())
+
+    def _record_kms_key(self, state_format: int) -> None:
+        """Put the key into the state, because a restore takes it from the backup."""
+        if self._kms_key and state_format >= SetKmsKey.SINCE and self._machine.kms_key() is None:
+            self._propose("key", SetKmsKey(self._kms_key, if_unset=True))
 
     def _end_silence(self, now_ns: int) -> None:
         """Let a restored volume serve once its silence is over and all old sessions have expired.

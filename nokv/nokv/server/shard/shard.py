@@ -296,6 +296,7 @@ class Shard:
             disks_full=lambda: self.space.exhausted,
             disks_low=lambda: self.space.low,
             is_new=self.config.worker.enabled and (self.home / NEW_VOLUME_FILE).exists(),
+            kms_key="" if self.number else self.identity.cluster.kms_key or "",
         )
         self.ages = ages
         self.space = Space(self.config.disk.reserve_bytes)

@@ -62,7 +62,6 @@ from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.server.worker.shipper import Shipper
 from nokv.types.commands import Op
-from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
 from nokv.types.reads import (
     GetOrigin,
@@ -292,8 +291,6 @@ class Worker:
         worker = self.config.worker
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._take_orders())
-            if not self.shard and (key := self.identity.cluster.kms_key):
-                tasks.create_task(self._record_kms_key(key))
             await self._claim()
             tasks.create_task(self._watch_gone())
             await self._await_verdict()
@@ -317,15 +314,6 @@ class Worker:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._release))
             tasks.create_task(self._repeat("history", worker.sweep_interval_ms, self._retain))
             tasks.create_task(self._repeat("sweep", worker.sweep_interval_ms, self._sweep))
-
-    async def _record_kms_key(self, key: str) -> None:
-        """Put the key of `nokv init` into the state, whose first format cannot hold it."""
-        while True:
-            with suppress(NokvError):
-                if await self.client.leads():
-                    await self.client.run(SetKmsKey(key, if_unset=True))
-                    return
-            await asyncio.sleep(ORDERS_S)
 
     async def _claim(self) -> None:
         """Create the bucket if necessary and mark it as this volume's.

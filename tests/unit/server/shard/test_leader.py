@@ -27,6 +27,7 @@ from nokv.types.commands import (
     StageBegin,
     TrimEvents,
 )
+from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import SESSION_TTL_NS_MAX, SNAPSHOT_TTL_NS_MAX
 from nokv.types.locks import SetLock
@@ -49,7 +50,7 @@ from nokv_replication import Outcome
 class Leader:
     """A local shard whose leader is this process."""
 
-    def __init__(self, *, initialise: bool = True) -> None:
+    def __init__(self, *, initialise: bool = True, kms_key: str = "") -> None:
         self.shard = LocalShard(initialise=initialise)
         self.common_format = 1
         self.ages = SessionAges(self.shard.machine.live_sessions())
@@ -59,7 +60,8 @@ class Leader:
             propose=self.shard.propose,
             cluster_ns=self.shard.cluster_ns,
             config=SessionsConfig(events_keep_ms=60_000),
-            init_volume=lambda: InitVolume(Volume(VOLUME, "memory"), 1),
+            init_volume=lambda: InitVolume(Volume(VOLUME, "s3" if kms_key else "memory", "b"), 1),
+            kms_key=kms_key,
             common_format=lambda: self.common_format,
         )
 
@@ -332,6 +334,18 @@ def test_a_new_volume_has_the_reserved_directory_at_once() -> None:
     leader.shard.release()
     leader.tick()
     assert leader.ops(ReserveNames) == [ReserveNames()]
+
+
+def test_the_kms_key_is_recorded_together_with_the_format() -> None:
+    leader = Leader(initialise=False, kms_key="key")
+    leader.duties.start_leading()
+    leader.tick()
+    leader.shard.held, leader.common_format = [], STATE_FORMAT
+    leader.tick()
+    leader.shard.release()
+    assert leader.shard.machine.kms_key() == "key"
+    leader.tick()
+    assert len(leader.ops(SetKmsKey)) == 1
 
 
 def test_snapshots_end_with_their_lease(leader: Leader) -> None:
