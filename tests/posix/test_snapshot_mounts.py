@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -23,6 +24,15 @@ OTHER: Final = "setpriv --reuid 1234 --regid 1234 --clear-groups"
 
 WORK: Final = """cd $M; find . -type f | sort | xargs cat | sha256sum; grep -rc x . | sort | cksum
     ls -lR | cksum; cat link | cksum; test ! -e absent; test ! -e d/absent"""
+
+LOCK_PAGES: Final = """import ctypes, mmap, pathlib, sys
+paths = [one for one in pathlib.Path(sys.argv[1]).rglob("*") if one.is_file()]
+files = [one.open() for one in paths if one.stat().st_size]
+maps = [mmap.mmap(one.fileno(), 0, prot=mmap.PROT_READ) for one in files]
+print(ctypes.CDLL(None).mlockall(1), flush=True)
+sys.stdin.read()
+"""
+"""The kernel may evict any unlocked page. An invalidation by the mount drops locked ones too."""
 
 ALLOW: Final = """import os, struct, sys
 entries = (1, 6, 0), (2, 4, 1234), (4, 0, 0), (16, 4, 0), (32, 0, 0)
@@ -83,12 +93,17 @@ def test_a_second_pass_costs_nothing(space: Namespace, cluster: Cluster, binding
     expected = space.shell(WORK)
     space.unmount()
     space.mount("--snapshot", "s")
-    assert space.shell(WORK) == space.shell(WORK) == expected
-    before, reads = requests(space), cluster.reads
-    assert space.shell("cat $M/link $M/large $M/d/* | wc -c; find $M | wc -l; test ! -e $M/absent")
-    if binding == "direct":
-        assert set(requests(space) - before) <= {"statfs"}
-        assert not {"open", "opendir", "flush", "release"} & set(before)
+    assert space.shell(WORK) == expected
+    command = sys.executable, "-SE", "-c", LOCK_PAGES, str(space.directory)
+    with space.start(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as locker:
+        assert locker.stdout.readline() == "0\n"
+        assert space.shell(WORK) == expected
+        before, reads = requests(space), cluster.reads
+        script = "cat $M/link $M/large $M/d/* | wc -c; find $M | wc -l; test ! -e $M/absent"
+        assert space.shell(script)
+        if binding == "direct":
+            assert set(requests(space) - before) <= {"statfs"}
+            assert not {"open", "opendir", "flush", "release"} & set(before)
     # The kernel drops the names, inodes and pages of a mount when it is remounted.
     space.shell("mount -i -o remount,ro $M")
     script = "cd $M; find . -type f | sort | xargs cat | sha256sum; test ! -e d/absent"
