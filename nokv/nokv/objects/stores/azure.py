@@ -10,10 +10,8 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeAlias, TypeVar
 
-from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     ObjectCorrupt,
-    ObjectMissing,
     ObjectStoreDenied,
     ObjectStoreError,
     ObjectStoreUnavailable,
@@ -38,13 +36,13 @@ from nokv.objects.s3.interpreter_lock import LockSharing
 from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT
 from nokv.objects.stores.memory import exact_range
 from nokv.objects.stores.paging import Listings, info_of
+from nokv.objects.stores.single_deletions import delete_each
 
 _Obstore: TypeAlias = Any
 T = TypeVar("T")
 
 BATCH_MAX: Final = 256
 """The limit of Blob Batch."""
-SINGLE_DELETIONS_MAX: Final = 32
 
 
 class AzureStore:
@@ -139,15 +137,6 @@ class AzureStore:
         """Delete objects with Blob Batch. If any is missing or fails, delete them one by one."""
         assert len(names) <= DELETE_NAMES_MAX
         failed: dict[str, ObjectStoreError] = {}
-
-        async def delete_one(name: str) -> None:
-            try:
-                await self._delete(name, [name])
-            except ObjectMissing:
-                pass
-            except ObjectStoreError as error:
-                failed[name] = error
-
         for start in range(0, len(names), BATCH_MAX):
             batch = names[start : start + BATCH_MAX]
             try:
@@ -155,7 +144,7 @@ class AzureStore:
             except ObjectStoreUnavailable:
                 raise
             except ObjectStoreError:  # obstore reports only the first error
-                await in_parallel(batch, delete_one, SINGLE_DELETIONS_MAX)
+                failed |= await delete_each(batch, lambda name: self._delete(name, [name]))
         return failed
 
     async def _delete(self, label: str, names: Sequence[str]) -> None:

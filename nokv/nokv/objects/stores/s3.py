@@ -37,6 +37,7 @@ from nokv.objects.s3.obstore_client import S3Client, Use
 from nokv.objects.s3.settings import REGION_DEFAULT, Keys
 from nokv.objects.stores.memory import exact_range
 from nokv.objects.stores.paging import Listings, info_of
+from nokv.objects.stores.single_deletions import delete_each
 
 if TYPE_CHECKING:
     from obstore.store import S3Store as Obstore
@@ -49,8 +50,6 @@ T = TypeVar("T")
 
 LISTING = re.compile(rb"<(\w+:)?List")
 """Distinguishes a listing from other documents."""
-SINGLE_DELETIONS_MAX = 32
-"""Requests at a time on servers without bulk deletion."""
 SKIPS_MAX = 64
 """Requests that do without a refused feature before one tries it again."""
 KMS_KEY_S = 30.0
@@ -336,39 +335,22 @@ class S3Store(S3Client):
             except ObjectStoreError as error:
                 # These are the clients' texts for errors inside an answer with status 200.
                 if not re.search("failed for key|returned error response", error.message):
-                    if await self._delete_each(names[:1]):
+                    if await delete_each(names[:1], self._delete_one):
                         raise
                     self._bulk_deletion.refused()
             else:
                 self._bulk_deletion.worked()
                 return {}
-        return await self._delete_each(names)
+        return await delete_each(names, self._delete_one)
 
     async def _delete(self, client: Obstore, keys: str | Sequence[str]) -> None:
         await self._obstore.delete_async(client, keys)
 
-    async def _delete_each(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
-        """Delete objects with a request for each. Return the failures."""
-        limit = asyncio.Semaphore(SINGLE_DELETIONS_MAX)
-        failed: dict[str, ObjectStoreError] = {}
-
-        async def delete(name: str) -> None:
-            key = self.key_of(name)
-            async with limit:
-                try:
-                    await self._ask(
-                        "delete",
-                        name,
-                        lambda client: self._delete(client, key),
-                        use="single deletions",
-                    )
-                except ObjectMissing:
-                    pass
-                except ObjectStoreError as error:
-                    failed[name] = error
-
-        await asyncio.gather(*(delete(name) for name in names))
-        return failed
+    async def _delete_one(self, name: str) -> None:
+        key = self.key_of(name)
+        await self._ask(
+            "delete", name, lambda client: self._delete(client, key), use="single deletions"
+        )
 
     # ------------------------------------------------------------ the bucket
 
