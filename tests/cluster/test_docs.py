@@ -93,12 +93,6 @@ async def run_awaiting(code: object, scope: dict[str, object], cluster: LocalClu
         await names["fs"].close()
 
 
-def test_the_readme(nokv_cluster: LocalCluster) -> None:
-    text = section("README.md", "Use it", "What it promises")
-    run_shell(text)
-    run_python(text, nokv_cluster)
-
-
 @pytest.mark.long
 def test_getting_started() -> None:
     run_shell(section("docs/tutorials/getting-started.md", "Publish a directory", "Mount it"))

@@ -19,11 +19,14 @@ PAGES = {
     if steps(text := page.read_text(encoding="utf-8"))
     and "$ torchrun" not in text  # tests/libraries runs that
 }
+PAGES["README.md"] = "".join((ROOT / "README.md").read_text(encoding="utf-8").split("\n### ")[2:])
+"""Without the first example, which needs torch."""
 CASES = [(page, ALICE) for page in PAGES] + [(page, 0) for page in PAGES if "tutorials" in page]
-CASES.sort(key=lambda case: case != ("docs/tutorials/getting-started.md", 0))  # for `make test`
+IN_MAKE_TEST = ("docs/tutorials/getting-started.md", 0), ("README.md", ALICE)
+CASES.sort(key=lambda case: case not in IN_MAKE_TEST)
 
 
-@pytest.mark.mount(keep=1)
+@pytest.mark.mount(keep=len(IN_MAKE_TEST))
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("page", "uid"), CASES)
 def test_a_page(page: str, uid: int) -> None:

@@ -64,10 +64,10 @@ def run_here(text: str) -> list[str]:
     return _outputs(["bash", "-c", script(text)], None)
 
 
-def run_alone(text: str, uid: int = ALICE) -> list[str]:
+def run_alone(text: str, uid: int = ALICE, python: str | Path = sys.executable) -> list[str]:
     """Run a page as on a new machine. It gets a cluster, unless it starts one. Needs root."""
     alone = ["unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+    path = f"{Path(python).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
     environment = {"HOME": HOME, "PATH": path, "LANG": "C.UTF-8", "PYTHONUNBUFFERED": "1"}
     command = [*alone, "sh", "-ec", MACHINE, "sh", str(uid), _preparation(text) + script(text)]
     return [one.replace(HOME, "/home/alice") for one in _outputs(command, environment)]
