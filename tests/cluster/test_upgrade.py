@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cluster.builds import create_cluster, unpack_released
-from tests.fixtures import data_directory, features, features_22
+from tests.cluster.builds import create_cluster, released_before, unpack_released
+from tests.fixtures import data_directory, features, features_22, features_25
 
 from nokv import connect_sync
 from nokv.admin.restore import restore
@@ -183,7 +183,7 @@ async def check_old_flags(cluster: LocalCluster, shard: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("released", RELEASED_FORMATS[::-1])
+@pytest.mark.parametrize("released", released_before(STATE_FORMAT)[::-1])
 @pytest.mark.long(keep=1)
 def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_path: Path) -> None:
     """No node stops, and clients of both builds work with nodes of both builds."""
@@ -251,6 +251,8 @@ def test_features_are_in_use_during_an_upgrade(released: int, s3: S3Server, tmp_
         scripts = [(features.__file__, cluster.folder.path, top, data_directory.ENDPOINT)]
         if released >= features_22.FORMAT:
             scripts.append((features_22.__file__, cluster.folder.path, f"{top}-22"))
+        if released >= features_25.FORMAT:
+            scripts.append((features_25.__file__, cluster.folder.path, f"{top}-25"))
         environ = os.environ | builds[build]
         for script in scripts:
             subprocess.run([sys.executable, *script], env=environ, check=True, timeout=DEADLINE_S)
@@ -286,7 +288,8 @@ async def use_released_records(fs: AsyncClient) -> None:
             await fs.lock(path, timeout_s=0).acquire()
     with pytest.raises(Immutable):
         await fs.remove_tree(data_directory.FLAGGED)
-    for run in await fs.runs.list():
+    for name in ("first", "second"):
+        run = await fs.runs.get(name)
         await fs.runs.accept(run.name)
         assert await fs.read(f"{run.path}/1.bin") == b"changed in a private copy"
 
@@ -325,7 +328,13 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
                     fs, cluster.addresses, data_directory.FEATURES, text["secrets"]
                 )
             await fs.mkdir("/and-goes-on")
-            return found
+        if data_directory.FEATURES_25 in text["entries"]:
+            async with (
+                connect(cluster.addresses, store=store, token=cluster.folder.token) as fs,
+                cluster.admin() as admin,
+            ):
+                await features_25.go_on(fs, admin, data_directory.FEATURES_25)
+        return found
 
     with data_directory.imported_bucket(s3), node_of(kept, tmp_path) as (cluster, text, store):
         found = asyncio.run(read())

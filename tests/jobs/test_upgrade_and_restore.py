@@ -13,19 +13,19 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.cluster.builds import unpack_released
+from tests.cluster.builds import released_before, unpack_released
 
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder
 from nokv.server.datadir import read_identity
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import STATE_FORMAT
 
 pytestmark = [pytest.mark.job, pytest.mark.cluster, pytest.mark.s3]
 
 
 @pytest.mark.parametrize("upgraded", [(), (1, 2, 3)], ids=["released", "upgraded"])
 def test_the_bucket_alone_restores_the_files(upgraded, s3, tmp_path, monkeypatch):
-    released = unpack_released(tmp_path / "released", RELEASED_FORMATS[-1])
+    released = unpack_released(tmp_path / "released", released_before(STATE_FORMAT)[-1])
     store = "--store", f"s3://job-{len(upgraded)}/volume", "--endpoint", s3.endpoint
     source = shutil.copytree(Path(email.__file__).parent, tmp_path / "source")
 

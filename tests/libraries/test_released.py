@@ -50,6 +50,12 @@ def test_a_released_run_is_loaded_and_continued(kept, tmp_path):
         run.save(load(2, second), 3)
         assert stored_bytes() - before < training.FROZEN.nbytes < before
         load(3, second)
+        if training.WRAPPED in text["entries"]:
+            (saved, saved_model), drawn = training.wrapped_state(1), torch.rand(1)
+            state, model = training.wrapped_state(2)
+            assert nokv.torch.Checkpoints(training.WRAPPED, fs=fs).load(state) == 1
+            assert (state["nested"], torch.rand(1)) == (saved["nested"], drawn)
+            torch.testing.assert_close(model.state_dict(), saved_model.state_dict())
 
 
 @pytest.mark.cluster

@@ -10,13 +10,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.cluster.builds import unpack_released
+from tests.cluster.builds import released_before, unpack_released
 from tests.cluster.test_upgrade import DEADLINE_S, equal_digests, released_cluster
 from tests.posix.conftest import NOKV, RELEASE, Namespace
 from tests.unit.client.loopback import served
 
 import nokv
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import STATE_FORMAT
 
 pytestmark = [pytest.mark.fuse, pytest.mark.cluster, pytest.mark.mount]
 
@@ -35,9 +35,9 @@ echo $n"""
 
 @pytest.mark.timeout(900)
 def test_mounts_with_write_back_and_delegations_go_on(tmp_path: Path) -> None:
-    build = unpack_released(tmp_path / "released", RELEASED_FORMATS[-1])
+    build = unpack_released(tmp_path / "released", released_before(STATE_FORMAT)[-1])
     with (
-        released_cluster(build, RELEASED_FORMATS[-1], tmp_path / "cluster") as cluster,
+        released_cluster(build, released_before(STATE_FORMAT)[-1], tmp_path / "cluster") as cluster,
         Namespace(cluster.addresses, tmp_path) as space,
         nokv.connect_sync(cluster.addresses) as fs,
     ):
@@ -120,7 +120,7 @@ if writes:
 
 @pytest.mark.skipif(RELEASE < (6, 9), reason="a reload needs Linux 6.9")
 def test_this_build_takes_over_a_released_mount_in_every_mode(tmp_path: Path) -> None:
-    build = unpack_released(tmp_path / "released", RELEASED_FORMATS[-1])
+    build = unpack_released(tmp_path / "released", released_before(STATE_FORMAT)[-1])
     (tmp_path / "bucket").mkdir()
     with (
         served(tmp_path / "bucket") as address,

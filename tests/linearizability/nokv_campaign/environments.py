@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from nokv.errors import ConfigError
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
 from nokv_campaign import faked_time
 from nokv_campaign.runs import Run
 
 CLOCKS: Final = "clocks"
 RELEASED: Final = "released"
-ARCHIVE: Final = f"fixtures/packages-format-{RELEASED_FORMATS[-1]}.tar.xz"
+_PREVIOUS: Final = max(number for number in RELEASED_FORMATS if number < STATE_FORMAT)
+ARCHIVE: Final = f"fixtures/packages-format-{_PREVIOUS}.tar.xz"
 
 
 def prepare(run: Run) -> None:

@@ -39,6 +39,7 @@ PARTS += ("Sources", "Tokens", "Drafts", "Checkpoints", "Schedules")
 DOORS = ("nokv.agent:Verbs", "nokv.fsspec:NokvFileSystem", "nokv.torch.lightning:ModelCheckpoint")
 DOORS += ("nokv.torch:Checkpoints", "nokv.torch:Dataset", "nokv.torch:Sample")
 DOORS += ("nokv.torch:StorageReader", "nokv.torch:StorageWriter")
+DOORS += ("nokv.torch:Buffers", "nokv.torch:PerRank", "nokv.torch:RandomState")
 """Public classes outside the SDK."""
 RAISED = {
     "rpc.connections_max=1024": "rpc.connections_max=0",
