@@ -119,10 +119,16 @@ def _arguments(
     options = any(one.option_strings and not one.required for one in actions)
     words = [command, *(["[OPTIONS]"] if options else [])]
     words += [_shown(one) for one in actions if not one.option_strings or one.required]
-    rows = [(f"`{_name(one)}`", _help(parser, one)) for one in actions if one.help]
+    rows = {one: (f"`{_name(one)}`", _help(parser, one)) for one in actions if one.help}
+    groups = ""
+    for group in parser._action_groups[2:]:  # noqa: SLF001 - the first two are argparse's own
+        if own := [rows.pop(one) for one in group._group_actions if one in rows]:  # noqa: SLF001
+            title = str(group.title).capitalize()
+            groups += f"\n**{title}:**\n\n" + table("argument | meaning", iter(own))
     text = f"\n    {' '.join(words)}\n"
     if rows:
-        text += "\n" + table("argument | meaning", iter(rows))
+        text += "\n" + table("argument | meaning", iter(rows.values()))
+    text += groups
     if parser.epilog:
         text += f"\n{one_line(parser.epilog % {'prog': command})}\n"
     return text

@@ -42,7 +42,7 @@ def add_cluster(parser: argparse.ArgumentParser, default: str | None = argparse.
     )
 
 
-def add_cache_options(parser: argparse.ArgumentParser) -> None:
+def add_cache_options(parser: argparse._ActionsContainer) -> None:
     """Add the options of the disk cache; `connect_to` uses them."""
     parser.add_argument(
         "--cache-dir",

@@ -104,7 +104,7 @@ GROUPS: Final = {
         ),
         "run": Command(
             "nokv.cli.mount.run",
-            "run a command in a private copy of a directory, then accept, merge or discard it",
+            "run a command in a private copy of a directory, then merge, accept or discard it",
         ),
         "diff": Command(
             "nokv.cli.namespace.diff", "show what changed between two states of a directory"

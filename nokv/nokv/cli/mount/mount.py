@@ -175,7 +175,7 @@ def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
     )
 
 
-def add_metadata_cache(parser: argparse.ArgumentParser) -> None:
+def add_metadata_cache(parser: argparse._ActionsContainer) -> None:
     """Add the option that turns delegations on."""
     add_flag(
         parser, "--cache-metadata",

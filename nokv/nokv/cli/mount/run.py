@@ -37,68 +37,73 @@ from nokv.errors import (
 
 def add_run(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv run`."""
-    what = parser.add_mutually_exclusive_group()
-    add_flag(what, "--list", "list your copies")
-    what.add_argument("--diff", metavar="NAME", help="show what was changed in a copy")
-    what.add_argument(
-        "--accept", metavar="NAME", help="give the original the contents of a copy, at once"
-    )
-    what.add_argument(
-        "--merge", metavar="NAME",
-        help="bring the changes of a copy into the original, which keeps its own; the copy remains",
-    )  # fmt: skip
-    what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
-    what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
-    what.add_argument(
-        "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
-    )
-    add_flag(parser, "--patch", "with --diff: print the changed lines, as git apply accepts them")
-    add_flag(
-        parser, "--all",
-        "with --list, for the operator: also the copies of others, which are named OWNER/NAME",
-    )  # fmt: skip
-    parser.add_argument(
+    new = parser.add_argument_group("start in a new copy")
+    new.add_argument(
         "--from",
         dest="original",
         type=CHANGE.but(matches=False, follows=True, warns=False),
         metavar="PATH",
-        help="the directory to copy, or with --accept and --merge, the new path of the original"
+        help="the directory to copy, or with --merge and --accept, the new path of the original"
         " (default: the present one, in a mount)",
     )
-    parser.add_argument(
-        "--at", action=SnapshotName, metavar="SNAPSHOT", help="copy an earlier state"
-    )
-    parser.add_argument(
+    new.add_argument("--at", action=SnapshotName, metavar="SNAPSHOT", help="copy an earlier state")
+    new.add_argument(
         "--name", default="", metavar="NAME", help="of the copy (default: the next number)"
     )
-    parser.add_argument(
+    what = parser.add_argument_group("or act on existing copies").add_mutually_exclusive_group()
+    add_flag(what, "--list", "list your copies")
+    what.add_argument("--diff", metavar="NAME", help="show what was changed in a copy")
+    what.add_argument(
+        "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
+    )
+    what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
+    what.add_argument(
+        "--merge", metavar="NAME",
+        help="bring the changes of a copy into the original, which keeps its own; the copy remains",
+    )  # fmt: skip
+    what.add_argument(
+        "--accept", metavar="NAME", help="replace an unchanged original with a copy, at once"
+    )
+    what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
+    running = parser.add_argument_group("run a command, also with --resume and --shell")
+    running.add_argument(
         "--on",
         type=filled,
         metavar="DIR",
         help="show the namespace in this directory of the machine, for the command alone (default:"
         " the mount that you are in)",
     )
-    after = parser.add_mutually_exclusive_group()
-    add_flag(after, "--accept-if-ok", "accept the copy if the command exits with 0")
+    after = running.add_mutually_exclusive_group()
     add_flag(
         after, "--merge-if-ok",
         "merge the copy if the command exits with 0, and then discard it unless it has a name,"
         " was resumed, or has hooks, config or staged work of git that did not arrive",
     )  # fmt: skip
-    add_flag(parser, "--force", "with --accept or --merge: take the copy even if it is incomplete")
-    merge.add_merging(
-        parser.add_argument_group("for --merge and --merge-if-ok; --expect also for --discard")
-    )
+    add_flag(after, "--accept-if-ok", "accept the copy if the command exits with 0")
     add_flag(
-        parser, "--write-back",
+        running, "--write-back",
         "answer changes of the copy from memory and commit them in batches; after a crash the copy"
         f" is incomplete (default: on if {WRITE_BACK_ENV}=1)",
     )  # fmt: skip
+    add_cache_options(running)
+    add_metadata_cache(running)
     add_sandbox(
-        parser.add_argument_group("the sandbox; repeat the grants with --resume and --shell")
+        parser.add_argument_group("confine it; repeat the grants with --resume and --shell")
     )
-    add_cache_options(parser)
-    add_metadata_cache(parser)
+    review = parser.add_argument_group("review")
+    add_flag(
+        review, "--all",
+        "with --list, for the operator: also the copies of others, which are named OWNER/NAME",
+    )  # fmt: skip
+    add_flag(review, "--patch", "with --diff: print the changed lines, as git apply accepts them")
+    merging = parser.add_argument_group(
+        "merge, with --merge and --merge-if-ok; --expect is also for --discard"
+    )
+    merge.add_merging(merging)
+    add_flag(
+        merging, "--force",
+        "with --merge or --accept: take an incomplete copy, or the whole .git of a sandboxed one",
+    )  # fmt: skip
     parser.add_argument(
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",

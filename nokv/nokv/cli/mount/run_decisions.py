@@ -202,7 +202,7 @@ async def say_next(
     is_sandboxed = False
     with suppress(NotFound):  # another command has just removed it
         is_sandboxed = (await fs.runs.status(name)).is_sandboxed
-    for verb in ("merge",) if is_sandboxed else ("accept", "merge"):
+    for verb in ("merge",) if is_sandboxed else ("merge", "accept"):
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         say(f"{verb}: {output.command(options.printed, 'run', *words)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
