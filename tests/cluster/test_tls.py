@@ -123,6 +123,15 @@ def test_doctor_warns_of_a_client_certificate_that_ends(cluster, monkeypatch, ca
     assert found[str(folder / "client-short.crt")] == "warning"
 
 
+@pytest.mark.usefixtures("environment")
+def test_tls_alone_is_not_enough_for_production(cluster, capfd) -> None:
+    config = cluster.folder.node_path(1) / "node.toml"
+    done = nokv(capfd, "doctor", "--json", "--production", "--config", str(config))
+    found = {one["subject"]: one["level"] for one in done.json()}
+    assert (done.code, found["TLS"]) == (1, "ok")
+    assert found["voters"] == found["secrets"] == found["backup schedule"] == "failure"
+
+
 def test_the_end_of_the_certificate_is_in_the_metrics(cluster: LocalCluster) -> None:
     status = cluster.status(1)
     assert status is not None

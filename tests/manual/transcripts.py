@@ -79,10 +79,11 @@ def _preparation(text: str) -> str:
         # MINIO_CI_CD lets it use any disk.
         install = f"mkdir -p minio/bin; ln -s {program('minio')} minio/bin"
         return f"export MINIO_CI_CD=1; micromamba() {{ {install}; }}\n"
-    if "(../tutorials/bucket.md):\n" in text:
+    if "../tutorials/bucket.md):\n" in text:
         tutorial = (ROOT / "docs/tutorials/bucket.md").read_text(encoding="utf-8")
         first = script(tutorial.partition("\n## Import")[0]).replace(SEPARATOR, "''")
-        return f"{_preparation(tutorial)}{first}\n"
+        client = f"PATH={program('minio-client').parent}:$PATH\n" if "$ mc " in text else ""
+        return f"{client}{_preparation(tutorial)}{first}\n"
     if "$ torchrun" in text:
         clone = shlex.quote(str(ROOT))
         return f"ln -s {clone}/docs {clone}/examples .; export GLOO_SOCKET_IFNAME=lo; nokv up\n"

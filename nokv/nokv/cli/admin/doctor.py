@@ -33,6 +33,10 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="also check the settings of this node, and its cluster if none is named",
     )
+    add_flag(
+        parser, "--production",
+        "with --config: also check the production checklist, and exit with 1 at any warning",
+    )  # fmt: skip
     parser.add_argument(
         "--dir", type=Path, metavar="DIR", help="measure the disk of this directory"
     )
@@ -59,13 +63,17 @@ def _doctor(options: argparse.Namespace) -> int:
             print(f"      {finding.advice}")
         sys.stdout.flush()
 
+    if options.production and not options.config:
+        hint = "run it on each node, with --config /etc/nokv/node.toml"
+        raise UsageError("--production needs --config", hint=hint)
     if options.store:
         _check_store(options, on_finding)
     elif options.thorough or options.endpoint or options.region or options.kms_key:
         raise UsageError("--store is missing", hint="add --store s3://bucket/prefix")
     else:
         _check_installation(options, on_finding)
-    return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
+    failing = {"failure", "warning"} if options.production else {"failure"}
+    return EXIT_FAILED if any(one.level in failing for one in findings) else 0
 
 
 def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
@@ -126,6 +134,11 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
         _check_default_cluster(on_finding)
     elif config is not None:
         _check_cluster_of(config, on_finding)
+    if options.production and config is not None:
+        from nokv.cli.admin import doctor_production
+
+        for finding in doctor_production.findings(config, options.config.absolute().parent):
+            on_finding(finding)
 
 
 def _cluster_id(config: NodeConfig) -> str:

@@ -65,12 +65,12 @@ def machine() -> Iterator[Finding]:
     yield _packages(
         "server", SERVER_PACKAGES, f"only nodes need them; {install_hint('server')}", "warning"
     )
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= FDS_MIN:
-        yield Finding("ok", "open files", f"{soft} allowed")
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)  # a node raises its soft limit to this
+    if hard == resource.RLIM_INFINITY or hard >= FDS_MIN:
+        yield Finding("ok", "open files", f"{hard} allowed")
     else:
-        advice = f"a node with many clients needs more: ulimit -n {FDS_MIN} (hard limit {hard})"
-        yield Finding("warning", "open files", f"{soft} allowed", advice)
+        advice = f"a node with many clients needs more: raise the hard limit to {FDS_MIN} or more"
+        yield Finding("warning", "open files", f"{hard} allowed", advice)
 
 
 def mounts() -> Iterator[Finding]:
