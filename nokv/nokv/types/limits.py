@@ -27,7 +27,7 @@ DEPTH_MAX = 1024
 """Directories between an inode and the root of its view."""
 
 GROUPS_MAX = 64
-"""Supplementary groups that a mount sends for a process, and that released nodes accept."""
+"""Supplementary groups that a mount sends for a process, and that nodes before 0.2.0 accept."""
 
 MANY_GROUPS_MAX = 1024
 """Supplementary groups of a caller or a token."""
@@ -244,6 +244,7 @@ SOURCES_MAX = 1024
 """Sources of imports in a volume."""
 
 ETAG_CHARACTERS_MAX = 255
+"""The ETag that the S3 gateway gives a file."""
 
 KEY_BYTES_MAX = 1024
 """The key of a foreign object, as in S3."""
