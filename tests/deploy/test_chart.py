@@ -97,6 +97,8 @@ def test_the_console_is_shared_over_tls():
     options = main.parser_of("console").parse_args(one["command"][1:] + one["args"])
     assert (options.name, options.read_only) == ("nokv.example.org", True)
     assert str(options.tls_cert.parent) in [mount["mountPath"] for mount in one["volumeMounts"]]
+    (keys,) = (mount["mountPath"] for mount in one["volumeMounts"] if mount["name"] == "bucket")
+    assert {"name": "NOKV_BUCKET_KEYS", "value": keys} in one["env"]
 
 
 def test_a_node_accepts_the_settings(tmp_path):

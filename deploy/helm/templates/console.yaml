@@ -41,6 +41,7 @@ spec:
             {{- end }}
           env: {{- include "nokv.clientEnv" . | nindent 12 }}
           {{- with .Values.bucket.secret }}
+            - {name: NOKV_BUCKET_KEYS, value: /etc/nokv/bucket}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
