@@ -137,7 +137,8 @@ async def monitored(gateway: Gateway, listen: str, nodes: Sequence[str]) -> Asyn
         "/readyz": lambda: ready,
         "/metrics": lambda: Answer(HTTPStatus.OK, "text/plain; version=0.0.4", gateway.metrics()),
     }
-    server, watching = HttpServer(listen, routes), asyncio.create_task(watch())
+    server = HttpServer(listen, routes, public=routes, keep_host=True)
+    watching = asyncio.create_task(watch())
     try:
         yield await server.start()
     finally:

@@ -108,6 +108,7 @@ class HttpServer:
         connections_max: open connections; the server closes any further one at once.
         public: the pages that other machines can read. If there are any, the server listens on all
             addresses of this machine.
+        keep_host: listen only at the host of `listen`, even with public pages.
     """
 
     def __init__(
@@ -116,7 +117,10 @@ class HttpServer:
         routes: Routes,
         connections_max: int = 64,
         public: Collection[str] = (),
+        *,
+        keep_host: bool = False,
     ) -> None:
+        self._is_everywhere: Final = bool(public) and not keep_host
         self._listen: Final = listen
         self.routes: Final = routes
         self.public: Final = public
@@ -130,13 +134,13 @@ class HttpServer:
             return ""
         host, port = parse_address(self._listen)
         loop = asyncio.get_running_loop()
-        if self.public:
+        if self._is_everywhere:
             listener = _listen_everywhere(port)
             self._listener = await loop.create_server(lambda: HttpConnection(self), sock=listener)
         else:
             self._listener = await loop.create_server(lambda: HttpConnection(self), host, port)
         bound = self._listener.sockets[0].getsockname()
-        return format_address(host if self.public else bound[0], bound[1])
+        return format_address(host if self._is_everywhere else bound[0], bound[1])
 
     async def stop(self) -> None:
         """Stop listening and close all connections."""
