@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -160,6 +161,21 @@ def members():
         return found.get("readyReplicas") == len(voters) == len(listed) == 3 and voters
 
     return until(numbers, "three voters")
+
+
+def staged(mounter):
+    """Return the directories of the volumes that a mounter serves."""
+    pattern = rf" (\S+/{NAME}\.csi/\S+/globalmount) fuse\.nokv "
+    return set(re.findall(pattern, shell(mounter, "cat /proc/mounts")))
+
+
+def mounts_of(mounter):
+    return [json.loads(nokv("stats", path, "--json", pod=mounter)) for path in staged(mounter)]
+
+
+def lose_disks(*pods):
+    kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
+    delete_pods(*pods)
 
 
 # --- workloads ------------------------------------------------------------------------------------

@@ -10,7 +10,20 @@ from pathlib import Path
 
 import pytest
 from tests.kubernetes import cluster
-from tests.kubernetes.cluster import NAME, apply, claim, get, kubectl, nokv, shell, start, until
+from tests.kubernetes.cluster import (
+    NAME,
+    apply,
+    claim,
+    get,
+    kubectl,
+    lose_disks,
+    mounts_of,
+    nokv,
+    shell,
+    staged,
+    start,
+    until,
+)
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3600)]
 
@@ -41,27 +54,12 @@ def surviving(fault, *allowed, writers=WRITERS):
         assert set(errors[known[pod] :]) <= set(allowed), fault
 
 
-def staged(mounter):
-    """Return the directories of the volumes that a mounter serves."""
-    pattern = rf" (\S+/{NAME}\.csi/\S+/globalmount) fuse\.nokv "
-    return set(re.findall(pattern, shell(mounter, "cat /proc/mounts")))
-
-
-def mounts_of(mounter):
-    return [json.loads(nokv("stats", path, "--json", pod=mounter)) for path in staged(mounter)]
-
-
 def replace(component, machine):
     cluster.delete_pods(*cluster.pods_of(component, machine))
     until(lambda: cluster.pods_of(component, machine), f"another {component}")
     kubectl(
         "wait", "pod", *cluster.pods_of(component, machine), "--for=condition=Ready", cluster.LIMIT
     )
-
-
-def lose_disks(*pods):
-    kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
-    cluster.delete_pods(*pods)
 
 
 def test_writers_lose_nothing_that_they_synced(machines):

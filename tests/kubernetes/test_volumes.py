@@ -93,20 +93,26 @@ def test_a_snapshot_outlasts_its_volume():
     assert shell("reader", "sha256sum </data/f") == before
 
 
+def claim_snapshot(name, snapshot, *options):
+    """Create a claim for a snapshot of the directory /NAME, with the disk cache."""
+    attributes = {"path": f"/{name}", "snapshot": snapshot, "cache": "true"}
+    spec = {
+        "capacity": {"storage": "1Gi"},
+        "accessModes": ["ReadOnlyMany"],
+        "mountOptions": options,
+        "csi": {"driver": f"{NAME}.csi", "volumeHandle": snapshot, "volumeAttributes": attributes},
+    }
+    metadata = {"name": NAME, "labels": {"test": NAME}}
+    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+    apply(volume, claim(name, mode="ReadOnlyMany", storageClassName="", volumeName=NAME))
+
+
 def test_a_static_volume_shows_a_snapshot_through_the_disk_cache(machines):
     nokv("workspace", "create", "/dataset")
     shell("nokv-0", "seq 500000 >/tmp/f; nokv put /tmp/f /dataset/f")
     nokv("snapshot", "create", "/dataset", "--name", "v1")
     nokv("rm", "/dataset/f")
-    attributes = {"path": "/dataset", "snapshot": "v1", "cache": "true"}
-    spec = {
-        "capacity": {"storage": "1Gi"},
-        "accessModes": ["ReadOnlyMany"],
-        "csi": {"driver": f"{NAME}.csi", "volumeHandle": "v1", "volumeAttributes": attributes},
-    }
-    metadata = {"name": NAME, "labels": {"test": NAME}}
-    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
-    apply(volume, claim("dataset", mode="ReadOnlyMany", storageClassName="", volumeName=NAME))
+    claim_snapshot("dataset", "v1")
     start("reader", "dataset", machines[0])
     assert shell("reader", "wc -l </data/f") == "500000\n"
 
@@ -115,6 +121,35 @@ def test_a_static_volume_shows_a_snapshot_through_the_disk_cache(machines):
     until(lambda: cached.search(cluster.metrics(mounter, 9567)), "the metrics of the volume")
     device = shell("reader", "grep ' /data ' /proc/self/mountinfo").split()[2]
     assert shell(mounter, f"cat /sys/class/bdi/{device}/read_ahead_kb") == "2048\n"
+
+
+def test_reader_processes_serve_a_snapshot_and_are_replaced(machines):
+    fill = "for n in $(seq 200); do head -c 100000 /dev/urandom >$n; done"
+    shell("nokv-0", f"mkdir -p /tmp/corpus/a /tmp/corpus/b; cd /tmp/corpus/a; {fill}")
+    shell("nokv-0", f"cd /tmp/corpus/b; {fill}")
+    nokv("put", "-r", "/tmp/corpus", "/corpus")
+    nokv("snapshot", "create", "/corpus", "--name", "corpus")
+    claim_snapshot("corpus", "corpus", "readers=2")
+    start("loader", "corpus", machines[0])
+    (mounter,) = cluster.pods_of("mounter", machines[0])
+
+    def readers():
+        (mount,) = cluster.mounts_of(mounter)
+        return mount["readers"]
+
+    def read(part):
+        answered = readers()["answered"]
+        sums = "ls | xargs -P 8 -n 25 sha256sum | sort"
+        expected = shell("nokv-0", f"cd /tmp/corpus/{part}; {sums}")
+        assert shell("loader", f"cd /data/{part}; {sums}") == expected
+        until(lambda: readers()["answered"] > answered, "the readers' answers")
+
+    until(lambda: len(readers()["processes"]) == 2, "two readers")
+    read("a")
+    killed = readers()["processes"][0]
+    shell(mounter, f"kill -9 {killed}")
+    until(lambda: len(set(readers()["processes"]) - {killed}) == 2, "another reader")
+    read("b")
 
 
 def test_only_the_driver_can_be_installed():
