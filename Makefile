@@ -337,6 +337,13 @@ campaign: test-long
 	@$(BIN)/python -m tests.exhaustive --core --depth 5
 	@$(BIN)/python -m tests.exhaustive --reduce --depth 4
 
+SOAK_MINUTES ?= 60
+
+## make soak         steady work on real processes, of which nothing may grow: SEED=0 SOAK_MINUTES=60
+.PHONY: soak
+soak: venv
+	@$(BIN)/python -m tests.soak --seed $(SEED) --minutes $(SOAK_MINUTES)
+
 ## make bugs         the planted bugs and the faults of the stock Raft library, then `make mutate`
 .PHONY: bugs
 bugs: venv
