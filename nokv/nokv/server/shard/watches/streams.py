@@ -575,7 +575,9 @@ class Watches:
 
     def _rows(self, after: int) -> Iterator[tuple[int, int, EventRecord]]:
         """Yield (key, stored bytes, record). New records are decoded once and cached."""
-        decoded = self._decoded
+        decoded, trimmed = self._decoded, self._machine.counters.first_event
+        while decoded and (oldest := next(iter(decoded))) <= trimmed:
+            self._decoded_bytes -= decoded.pop(oldest)[0]
         for key, data in self._machine.event_rows(after):
             known = decoded.get(key)
             if known is None:

@@ -188,6 +188,20 @@ def test_cursors_that_work_and_that_do_not() -> None:
     run(test)
 
 
+def test_trimmed_events_leave_the_memory() -> None:
+    async def test(node: Node, client: Client) -> None:
+        node.open(client)
+        made = [node.mkdir(f"d{n}") for n in range(5)]
+        await turns()
+        node.shard.do(TrimEvents(made[3], 100), session=0)
+        made.append(node.mkdir("last"))
+        await turns()
+        assert client.versions(1) == made
+        assert list(node.watches._decoded) == made[3:]
+
+    run(test)
+
+
 def test_who_falls_behind_what_is_kept_is_told() -> None:
     async def test(node: Node, client: Client) -> None:
         node.open(client)
