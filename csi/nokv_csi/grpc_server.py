@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 import nokv
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError
 from nokv_csi.errors import Refusal, invalid, refusing
 from nokv_csi.spec import csi_pb2 as csi
@@ -78,6 +79,7 @@ async def serve(endpoint: str, name: str, service: object) -> None:
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     await server.start()
     _LOG.info("%s is ready", endpoint)
+    free_regularly()
     await ended.wait()
     await server.stop(GRACE_S)
 

@@ -15,6 +15,7 @@ from typing import IO, Final
 
 import msgspec
 
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError
 from nokv.monitoring.exposition import Exposition, escape
 from nokv.monitoring.http import PROMETHEUS, TEXT, Answer, HttpServer
@@ -233,6 +234,7 @@ async def serve(path: Path, settings: Settings, metrics: str) -> None:
         mounter.recover()
         server = await asyncio.start_unix_server(mounter.answer, sock=listener)
         _LOG.info("%s is ready", path)
+        free_regularly()
         while not ended.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), REAP_S)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.client import AsyncClient
 from nokv.client.inner import Connecting, Core, Options, components
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError
 from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, device_of
@@ -189,6 +190,7 @@ async def answer(
         # Requests create few cycles, so look for them less often than by default.
         gc.freeze()
         gc.set_threshold(50_000, 20, 100)
+        free_regularly()
         ready()
         await serving
     finally:

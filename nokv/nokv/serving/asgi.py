@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError, UsageError
 from nokv.wire.address import format_address, is_loopback, parse_address
 
@@ -121,4 +122,5 @@ async def serve(
     except OSError as error:
         message = f"the certificate or its key cannot be used: {error}"
         raise ConfigError(message, hint="give PEM files that belong together") from None
+    free_regularly()
     await uvicorn.Server(config).serve(sockets=[address.listen])

@@ -37,7 +37,7 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster"},
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
-    "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client"},
+    "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client", "nokv.concurrency"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
     "nokv.console": VOCABULARY | {"nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
     "nokv.gateway": VOCABULARY
@@ -54,7 +54,7 @@ ARROWS: dict[str, set[str]] = {
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
     | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
-    | {"nokv.variables"},
+    | {"nokv.concurrency", "nokv.variables"},
     # Made and managed from outside the nodes; the image format is the store's.
     "nokv.backup": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"},

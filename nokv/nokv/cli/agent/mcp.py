@@ -82,7 +82,9 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
     verbs = Verbs(fs, at=options.at or None)
     if options.listen is None:
         from nokv.agent.mcp.stdio import serve
+        from nokv.concurrency.unused_memory import free_regularly
 
+        free_regularly()
         await serve(verbs, write=options.write)
     else:
         await _listen(verbs, options)

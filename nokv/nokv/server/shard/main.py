@@ -18,6 +18,7 @@ import msgspec
 import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError, DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
@@ -85,6 +86,7 @@ async def _serve(spec: ProcessSpec) -> int:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
+    free_regularly(blocks_max=1_000_000)  # a longer round could cause an election
     await stop.wait()
     try:
         await shard.drain()

@@ -21,6 +21,7 @@ import msgspec
 import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError
 from nokv.objects.stores.open import open_plain
 from nokv.server import logs
@@ -73,6 +74,7 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     folder.mkdir(mode=0o700, exist_ok=True)  # noqa: ASYNC240 - quick
     receiver = HandoffReceiver(folder, take)
     receiver.open()
+    free_regularly()
     await stop.wait()
     receiver.close()
     revoked.close()

@@ -27,6 +27,7 @@ from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
 from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone, stated
 from nokv.backup.streams.catalog import listings, read_announcement, remove_ended
+from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
@@ -679,6 +680,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     ]
     for digester in digesters:
         digester.start()  # it announces itself, so the loop must start soon afterwards
+    free_regularly()
     joining = finish_joining(spec.config, identity, tls)
     running = asyncio.gather(joining, *[worker.run() for worker in workers])
     stopping = asyncio.ensure_future(stop.wait())

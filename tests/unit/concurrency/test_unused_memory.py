@@ -1,0 +1,34 @@
+"""A server frees reference cycles after some time, however few objects it creates."""
+
+import asyncio
+import gc
+import sys
+import weakref
+from types import SimpleNamespace
+
+import pytest
+
+from nokv.concurrency.unused_memory import free_regularly
+
+
+class Cycle:
+    def __init__(self):
+        self.own = self
+
+
+@pytest.mark.parametrize(("blocks_max", "is_freed"), [(sys.maxsize, True), (-1, False)])
+def test_each_round_frees_old_cycles_unless_the_heap_is_large(monkeypatch, blocks_max, is_freed):
+    due = []
+    loop = SimpleNamespace(call_later=lambda _, call: due.append(call))
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: loop)
+        free_regularly(blocks_max)
+    gc.disable()
+    try:
+        cycle = Cycle()
+        due.pop()()  # it survives into the oldest generation
+        cycle = weakref.ref(cycle)
+        due.pop()()
+        assert (cycle() is None) == is_freed
+    finally:
+        gc.enable()
