@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from tests.soak.records import FIXED, Census
@@ -91,7 +92,10 @@ class Sampler:
             present[f"log {node}"] = _sizes(file.parent.parent / "log")
             sample[f"bytes: log {node}"] = sum(present[f"log {node}"].values())
         sample["bytes: disk cache"] = sum(_sizes(system.folder / "cache").values())
-        sample["bytes: index of the console"] = sum(_sizes(system.folder / "user-cache").values())
+        for index in (system.folder / "user-cache").rglob("*.sqlite"):
+            with closing(sqlite3.connect(f"{index.as_uri()}?mode=ro", uri=True)) as db:
+                query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+                sample["bytes: index of the console"] += db.execute(query).fetchone()[0]
         for kind, rows in self.census.rows.items():
             present[kind] = rows
             if kind in FIXED:

@@ -85,7 +85,7 @@ class System:
         console = self._start("console", *options, NOKV_TOKEN=cluster.folder.token)
         self.link = console.stdout.readline().strip()
         token = self.fs.tokens.create("mount", write="/cached", user=USER, expires_s=None)
-        cache = "--cache-dir", folder / "cache", "--cache-size", "16MiB", "--cache-metadata"
+        cache = "--cache-dir", folder / "cache", "--cache-size", "8MiB", "--cache-metadata"
         self._mount("cached", *cache, NOKV_TOKEN=token.secret)
         self._mount("write-back", "--write-back")
 
