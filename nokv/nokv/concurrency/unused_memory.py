@@ -18,6 +18,15 @@ PAUSE_S: Final = 30.0
 PAUSE_FACTOR: Final = 500
 """The pause is also at least this multiple of the processor time that the last round took."""
 
+M_ARENA_MAX: Final = -8
+"""A parameter of mallopt(3)."""
+
+
+def share_heap() -> None:
+    """Let new threads use the main heap. In their own, each would retain some large buffers."""
+    with suppress(AttributeError):  # only glibc has it
+        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+
 
 def free_regularly(blocks_max: int = sys.maxsize) -> None:
     """Collect cycles and return free pages to the system, as long as the running loop lasts.

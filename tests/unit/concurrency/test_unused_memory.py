@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import platform
+import subprocess
 import sys
 import weakref
 from types import SimpleNamespace
@@ -32,3 +34,20 @@ def test_each_round_frees_old_cycles_unless_the_heap_is_large(monkeypatch, block
         assert (cycle() is None) == is_freed
     finally:
         gc.enable()
+
+
+THREAD = """
+import ctypes, threading
+from nokv.concurrency.unused_memory import share_heap
+share_heap()
+thread = threading.Thread(target=bytearray, args=(10_000,))
+thread.start()
+thread.join()
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has such heaps")
+def test_threads_share_one_heap():
+    done = subprocess.run([sys.executable, "-c", THREAD], capture_output=True, check=True)
+    assert done.stderr.count(b"Arena ") == 1

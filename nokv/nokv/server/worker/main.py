@@ -27,7 +27,7 @@ from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
 from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone, stated
 from nokv.backup.streams.catalog import listings, read_announcement, remove_ended
-from nokv.concurrency.unused_memory import free_regularly
+from nokv.concurrency.unused_memory import free_regularly, share_heap
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
@@ -705,6 +705,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
 def main() -> int:
     """Run a worker process for the supervisor and return the exit code."""
     refuse_optimised()
+    share_heap()
     spec = msgspec.json.decode(sys.stdin.buffer.readline(), type=ProcessSpec)
     die_with_parent(spec.parent)
     identity = read_identity(Path(spec.config.data_dir))
