@@ -41,7 +41,7 @@ FIXED = {
     # The tombstone, its nonce, a range of published uploads and the last results.
     "ended sessions": Bound(5, TOMBSTONE_NS),
     "ended tokens": Bound(3, TOKEN_KEEP_NS),
-    # An empty workspace, and the pins of the backups.
+    # An empty workspace, and the pins that backups and readers have on it.
     "workspaces of expired tokens": Bound(16, RENEW_EXPIRED_NS),
     "logs of directories": Bound(2 * LOG_RECORDS_MAX, 0),
     # A bitmap of inode numbers, so that a merge never gives a view the same number twice.
@@ -121,6 +121,8 @@ class Census:
                 name, owner = LOGS, _number(key)
             case "meta record":
                 name, owner = LOGS, decode_log_record(value).log
+            case "meta session-pin":
+                name, owner = WORKSPACES, _number(key[8:])
             case "meta merged":
                 name, owner = MERGED, _number(key)
             case _:

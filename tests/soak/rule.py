@@ -45,7 +45,10 @@ def judge(samples: list[dict[str, int]]) -> list[Curve]:
     curves = []
     for name in sorted({name for one in samples for name in one} - {"seconds"}):
         (before, level), unit, ceiling = _levels(samples, name), name.partition(":")[0], None
-        if unit != "fixed":
+        if name.endswith(", file"):
+            # A database's file never shrinks, so each new peak raises it. It must reuse its pages.
+            ceiling = 2 * max(one.get(name.replace(", file", ", used"), 0) for one in samples)
+        elif unit != "fixed":
             copies = sum(n for prefix, n in COPIES.items() if name.startswith(prefix))
             ceiling = before + TOLERANCES[unit] + copies * max(0, fixed - fixed_before)
         points = [(one["seconds"], one.get(name, 0)) for one in samples]

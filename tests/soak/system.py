@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import boto3
@@ -23,13 +23,14 @@ BUCKET = "soak"
 USER = "1000:1000"
 KEEP_S = 15
 """The life of snapshots, of the trash and of the undo of a merge."""
-START_S = 120
+START_S, STOP_S = 120, 10
 SETTINGS = {
     "log.segment_bytes": 8 << 20,
     "log.keep_bytes": 1 << 20,
     "sessions.events_keep_ms": 30_000,
     "worker.grace_ms": 30_000,  # with less, the signers presign no URLs
-    "worker.sweep_interval_ms": 5_000,
+    "worker.sweep_interval_ms": 10_000,
+    "worker.interval_ms": 3_000,
     "backup.every_ms": 60_000,
     "backup.keep_ms": 30_000,
 }
@@ -46,6 +47,15 @@ def s3_client(environment):
         region_name=environment["AWS_DEFAULT_REGION"],
         config=Config(retries={"total_max_attempts": 1}, proxies={}),
     )
+
+
+def _end(process) -> None:
+    """End a process. A mount needs a second signal if another mount namespace has copied it."""
+    with process:
+        for send in (process.terminate, process.terminate, process.kill):
+            send()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(STOP_S)
 
 
 class System:
@@ -98,10 +108,7 @@ class System:
                 stderr=log,
                 text=True,
             )
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        self._stack.callback(process.wait, START_S)
-        self._stack.callback(process.terminate)
+        self._stack.callback(_end, process)
         self.pids[name] = process.pid
         return process
 

@@ -45,3 +45,9 @@ def test_slow_leaks_fail():
 def test_records_with_a_fixed_lifetime_explain_only_their_own_bytes(rate, expected):
     curves = {"fixed: bytes": lambda s: 1000 * s, "bytes: database": lambda s: rate * s}
     assert growing(curves) == expected
+
+
+def test_a_database_file_must_reuse_its_pages():
+    used, file = {"bytes: database, used": lambda s: s % 60 * MIB}, "bytes: database, file"
+    assert growing(used | {file: lambda _: 80 * MIB}) == []
+    assert growing(used | {file: lambda s: (80 + s / 60) * MIB}) == [file]

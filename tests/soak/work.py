@@ -248,17 +248,17 @@ def leaders(system, _rng):
 
 
 ACTIVITIES = {
-    "files, trash and watch": (1, files),
+    "files, trash and watch": (2, files),
     "packs": (5, packs),
-    "snapshots, merges and history": (6, versions),
-    "drafts": (6, drafts),
-    "sessions and locks": (3, sessions),
-    "killed clients": (20, killed_clients),
+    "snapshots, merges and history": (10, versions),
+    "drafts": (10, drafts),
+    "sessions and locks": (5, sessions),
+    "killed clients": (30, killed_clients),
     "tokens": (15, tokens),
-    "multipart uploads": (2, objects),
-    "cached mount": (3, partial(mount, "cached")),
-    "write-back mount": (3, partial(mount, "write-back")),
-    "console": (10, console),
+    "multipart uploads": (4, objects),
+    "cached mount": (5, partial(mount, "cached")),
+    "write-back mount": (5, partial(mount, "write-back")),
+    "console": (5, console),
     "leader changes": (47, leaders),
 }
 """The seconds from one round to the next, and the generator."""
