@@ -30,8 +30,8 @@ STUCK_S = 120
 SKIPPED_MAX = 0.1
 """A late activity skips rounds. Above this share, the work is not steady enough for a verdict."""
 CYCLES_MIN = 3
-SETTLED_MINUTES = 20
-"""In a shorter run, the slowest cycles do not fit into the warm-up."""
+SETTLED_MINUTES = 60
+"""In a shorter run, bounded caches may still be filling after the warm-up."""
 
 
 class Soak:
