@@ -14,7 +14,7 @@ AT_ONCE: Final = 32
 async def delete_each(
     names: Sequence[str], delete: Callable[[str], Awaitable[None]]
 ) -> dict[str, ObjectStoreError]:
-    """Call `delete` for each name, and return the failures. A missing object is none."""
+    """Call `delete` for each name, and return the failures. Missing objects count as deleted."""
     failed: dict[str, ObjectStoreError] = {}
 
     async def attempt(name: str) -> None:
