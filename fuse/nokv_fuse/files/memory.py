@@ -12,13 +12,14 @@ import ctypes
 from contextlib import suppress
 from typing import Final
 
+from nokv.concurrency.unused_memory import share_heap
 from nokv.objects.cache.prefetched import Prefetched
 from nokv.objects.interface import Data
 from nokv.objects.transfer.hedging import Hedging
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv_fuse.metadata.directory_cache import DirectoryCache
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 """Parameters of mallopt(3)."""
 
 KEPT_BYTES: Final = 2 * CHUNK_BYTES
@@ -46,7 +47,7 @@ def reuse_blocks() -> None:
     with suppress(AttributeError):  # musl has no such parameters
         libc.mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)
         libc.mallopt(M_MMAP_THRESHOLD, 4 * BLOCK_BYTES)
-        libc.mallopt(M_ARENA_MAX, 1)
+    share_heap()
 
 
 class Block:
