@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import os
 from collections.abc import AsyncIterator, Callable
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.client import AsyncClient
 from nokv.client.inner import Connecting, Core, Options, components
-from nokv.concurrency.unused_memory import free_regularly
+from nokv.concurrency.unused_memory import collect_rarely, free_regularly
 from nokv.errors import ConfigError
 from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, device_of
@@ -187,9 +186,7 @@ async def answer(
             binding = succession.bind(device, mount, how.squash, metrics)
             _add_readers(mount, device, binding, how, succession.channel)
             serving = asyncio.create_task(_serve(device, binding, succession.ending))
-        # Requests create few cycles, so look for them less often than by default.
-        gc.freeze()
-        gc.set_threshold(50_000, 20, 100)
+        collect_rarely()
         free_regularly()
         ready()
         await serving

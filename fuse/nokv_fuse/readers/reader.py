@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import gc
 import logging
 import os
 import signal
@@ -22,7 +21,7 @@ from typing import Final
 import uvloop
 from msgspec import msgpack
 
-from nokv.concurrency.unused_memory import free_regularly
+from nokv.concurrency.unused_memory import collect_rarely, free_regularly
 from nokv.errors import ObjectMissing
 from nokv.objects.cache.disk import QUEUE_BYTES, CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
@@ -87,8 +86,7 @@ class Worker:
             with suppress(OSError):
                 async with asyncio.timeout(JOB_S):
                     await await_volume(self._store, self._setup.volume.volume, 0.0)
-        gc.freeze()
-        gc.set_threshold(50_000, 20, 100)
+        collect_rarely()
         free_regularly()
         self._send()
         if not (files := socket.recv_fds(self._server, 1, 1)[1]):

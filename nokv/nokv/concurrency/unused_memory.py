@@ -28,6 +28,15 @@ def share_heap() -> None:
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
+def collect_rarely() -> None:
+    """Exempt the present objects from Python's collector, and let it run less often.
+
+    The objects of a server that has just started last as long as it. Requests create few cycles.
+    """
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 100)
+
+
 def free_regularly(blocks_max: int = sys.maxsize) -> None:
     """Collect cycles and return free pages to the system, as long as the running loop lasts.
 

@@ -18,7 +18,7 @@ import msgspec
 import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
-from nokv.concurrency.unused_memory import free_regularly
+from nokv.concurrency.unused_memory import collect_rarely, free_regularly
 from nokv.errors import ConfigError, DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
@@ -81,11 +81,8 @@ async def _serve(spec: ProcessSpec) -> int:
     if spec.shard:
         with suppress(OSError):
             _refusal_path(spec).unlink()
-    # Objects alive now live as long as the process, so exclude them from garbage collection.
-    # Requests create few cycles, so collect the rest less often than the default.
     gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    collect_rarely()
     free_regularly(blocks_max=1_000_000)  # a longer round could cause an election
     await stop.wait()
     try:
