@@ -15,6 +15,7 @@ from nokv.errors import (
 )
 from nokv.objects.azure.settings import account_of
 from nokv.objects.stores.azure import AzureStore
+from nokv.variables import AZURE_VARIABLES
 
 
 @pytest.fixture(autouse=True)
@@ -88,10 +89,13 @@ def test_an_account_with_real_directories_is_refused():
             asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").ensure_bucket())
 
 
-def test_without_a_key_it_uses_the_identity_of_the_machine(monkeypatch):
+@pytest.mark.parametrize("blank", [(), AZURE_VARIABLES])
+def test_without_a_key_it_uses_the_identity_of_the_machine(monkeypatch, blank):
     token = Answer(200, b'{"access_token": "granted", "expires_on": "4000000000"}')
     with s3_mock(lambda request: token if request.bucket == "identity" else None) as mock:
         monkeypatch.setenv("AZURE_MSI_ENDPOINT", f"{mock.url}/identity")
         monkeypatch.delenv("AZURE_STORAGE_KEY")
+        for name in blank:
+            monkeypatch.setenv(name, "")
         asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").put("a", b""))
     assert mock.seen[-1].headers["authorization"] == "Bearer granted"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import os
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -37,6 +38,7 @@ from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT
 from nokv.objects.stores.memory import exact_range
 from nokv.objects.stores.paging import Listings, info_of
 from nokv.objects.stores.single_deletions import delete_each
+from nokv.variables import AZURE_VARIABLES
 
 _Obstore: TypeAlias = Any
 T = TypeVar("T")
@@ -213,6 +215,9 @@ class AzureStore:
 
     def _new_client(self, credentials: dict[str, str]) -> _Obstore:
         import_obstore()
+        for name in AZURE_VARIABLES:  # obstore would prefer an empty key to an identity
+            if not os.environ.get(name, "").strip():
+                os.environ.pop(name, None)
         # Variables must not lead a volume to another server.
         place = {"account_name": self._account, "endpoint": self._endpoint, "use_emulator": False}
         try:
