@@ -57,7 +57,7 @@ class SeaweedFS(HttpServer):
             "master.port": master,
             "master.port.grpc": master_grpc,
             "master.volumeSizeLimitMB": 1024,
-            "volume.max": 0,
+            "volume.max": 4096,  # each bucket needs a volume; 0 would allow one for each free GiB
             "volume.port": volume,
             "volume.port.grpc": volume_grpc,
             "volume.preStopSeconds": 0,
