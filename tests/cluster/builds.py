@@ -11,7 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nokv.local.folder import ClusterFolder, NodePorts
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+
+KNOWN_FORMATS = sorted({*RELEASED_FORMATS, STATE_FORMAT})
+"""All formats that this build applies."""
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 CREATE = """

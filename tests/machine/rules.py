@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, ClassVar
 
+from tests.cluster.builds import KNOWN_FORMATS
 from tests.machine import building
 from tests.machine.drawing import BAD_XATTRS, XATTRS, Drawing, directory, regular, symlink, tagged
 from tests.machine.world import GRACE_NS, ROOT, World, internal
@@ -15,7 +16,7 @@ from nokv.client.cluster.confine import readdress
 from nokv.state.store.memory import MemoryKV
 from nokv.types import commands as c
 from nokv.types import reads as r
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.results import Result, SessionOpened
@@ -215,7 +216,7 @@ class NamespaceMachine:
     def found(self, draw: Drawing, number: int | None) -> None:
         state_format, shard = STATE_FORMAT, number
         if shard is None:
-            state_format = draw.one((*RELEASED_FORMATS, STATE_FORMAT, STATE_FORMAT))
+            state_format = draw.one((*KNOWN_FORMATS, STATE_FORMAT))
             shard = int(state_format == STATE_FORMAT and draw.chance(4))
         mode = draw.one((0o777, 0o1777, 0o2777))
         begin = [c.InitVolume(VOLUME, 7, mode, shard=shard), c.RaiseFormat(state_format)]

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from typing import TypeVar
 
+from tests.cluster.builds import KNOWN_FORMATS
 from tests.unit.state.files import DAY_NS, part
 from tests.unit.state.shard import Shard
 
@@ -15,7 +16,6 @@ from nokv.state.store.families import Family
 from nokv.state.store.records import body_of, decode_inode
 from nokv.types import commands as c
 from nokv.types import reads as r
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, SESSION_TTL_NS_DEFAULT
 from nokv.types.values import At, Caller, ChunkMap, Extent, Lease, Marks, ObjectPart, Volume
 
@@ -261,7 +261,7 @@ class Programs:
             lambda: c.Swept(self.session(), self.number(2 * DAY_NS)),
             lambda: c.Checkpoint(self.below(9)),
             lambda: c.TrimEvents(self.below(self.version), self.number(1, 3)),
-            lambda: c.RaiseFormat(self.one((-1, 0, *RELEASED_FORMATS, STATE_FORMAT))),
+            lambda: c.RaiseFormat(self.one((-1, 0, *KNOWN_FORMATS))),
         )
         return self.one(makers)()
 

@@ -139,21 +139,22 @@ def test_a_newer_state_is_refused_whatever_its_counters_hold() -> None:
 
 
 def test_an_older_draft_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next build: its draft has a new number, and those from 2 on were drafts too."""
-    monkeypatch.setattr(formats, "STATE_FORMAT", NEXT)
+    """A later build: its draft has a new number, and those from 2 on were drafts too."""
+    monkeypatch.setattr(formats, "STATE_FORMAT", NEXT + 1)
     kv = MemoryKV()
-    stored(kv, STATE_FORMAT)
-    with pytest.raises(Incompatible, match=f"{STATE_FORMAT}, a draft"):
+    stored(kv, NEXT)
+    with pytest.raises(Incompatible, match=f"{NEXT}, a draft"):
         StateMachine(kv)
     with pytest.raises(Incompatible, match="2, a draft"):
         entry(StateMachine(MemoryKV()), RaiseFormat(2))
 
 
-def test_members_share_a_draft_only_if_it_is_the_same() -> None:
-    assert common_format([STATE_FORMAT] * 3) == STATE_FORMAT
-    assert common_format([STATE_FORMAT, STATE_FORMAT, NEXT]) == RELEASED_FORMATS[-1]
-    assert common_format([STATE_FORMAT, 1]) == 1
-    assert common_format([STATE_FORMAT, 0]) == 0, "one is not connected"
+def test_members_share_a_draft_only_if_it_is_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "STATE_FORMAT", NEXT)
+    assert common_format([NEXT] * 3) == NEXT
+    assert common_format([NEXT, NEXT, NEXT + 1]) == RELEASED_FORMATS[-1]
+    assert common_format([NEXT, 1]) == 1
+    assert common_format([NEXT, 0]) == 0, "one is not connected"
     assert common_format([]) == 0
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from tests.cluster.builds import KNOWN_FORMATS
 from tests.unit.state.busy_programs import BusyProgram
 from tests.unit.state.counting import work
 from tests.unit.state.shard import Shard, at, open_machine
@@ -28,7 +29,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import NO_LIMIT, SetQuota
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Made
 from nokv.wire.codec import result_codec
 
@@ -65,7 +66,7 @@ def check_against_no_sharing(seed: int, state_format: int) -> None:
 
 @pytest.mark.long(keep=3)
 @pytest.mark.seeds(2)
-@pytest.mark.parametrize("state_format", [*RELEASED_FORMATS, STATE_FORMAT])
+@pytest.mark.parametrize("state_format", KNOWN_FORMATS)
 def test_results_and_state_are_the_same(seed: int, state_format: int) -> None:
     check_against_no_sharing(seed, state_format)
 

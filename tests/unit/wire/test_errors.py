@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from tests.cluster.builds import unpack_released
+from tests.cluster.builds import KNOWN_FORMATS, unpack_released
 from tests.unit.state.shard import Shard, at
 from tests.unit.wire.samples import sample
 
@@ -20,14 +20,14 @@ from nokv.server.net.rpc import error_reply
 from nokv.state import machine
 from nokv.state.store.records import Position
 from nokv.types.commands import Absent, Atomic, Command, Exists, Mkdir
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import RELEASED_FORMATS
 from nokv.types.results import ErrorFields
 from nokv.types.views import SnapshotDelete
 from nokv.wire.codec import decode_error, encode_command, encode_failure, failure_of, result_codec
 from nokv.wire.connection import error_of
 from nokv.wire.rpc import Outcome, Response, ResultsReply, StatusReply, response_codec
 
-FORMATS = pytest.mark.parametrize("state_format", [*RELEASED_FORMATS, STATE_FORMAT])
+FORMATS = pytest.mark.parametrize("state_format", KNOWN_FORMATS)
 MKDIR = Mkdir(at(), b"my d", 0o755)
 
 DECODE = """

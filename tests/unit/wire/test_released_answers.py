@@ -8,9 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.cluster.builds import unpack_released
+from tests.cluster.builds import released_before, unpack_released
 
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import STATE_FORMAT
 
 SHAPES = """
 import json, typing, msgspec
@@ -36,7 +36,8 @@ def test_strict_parts_of_answers_keep_their_length(tmp_path: Path) -> None:
         command = [sys.executable, "-c", SHAPES]
         return json.loads(subprocess.check_output(command, env=os.environ | build, cwd=tmp_path))
 
-    today, released = shapes({}), shapes(unpack_released(tmp_path, RELEASED_FORMATS[-1]))
+    previous = unpack_released(tmp_path, released_before(STATE_FORMAT)[-1])
+    today, released = shapes({}), shapes(previous)
     strict = {
         place: (name, size) for place, (name, size, is_strict) in released.items() if is_strict
     }

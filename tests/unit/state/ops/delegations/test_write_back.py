@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.cluster.builds import KNOWN_FORMATS
 from tests.unit.state.shard import ALICE, Shard, at
 
 from nokv.errors import (
@@ -23,7 +24,7 @@ from nokv.state.store.records import Origin, encode
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT, WRITE_BACK_FORMAT, needed_format
+from nokv.types.formats import WRITE_BACK_FORMAT, needed_format
 from nokv.types.locks import SetLock
 from nokv.types.reads import GetAttr
 from nokv.types.trash import ExpireTrash, Trash
@@ -275,7 +276,7 @@ def test_a_full_disk_admits_returns_and_removals(held: Held) -> None:
     assert not c.is_shrinking(held.batch(1, unlink, held.making(0, c.Mkdir(held.root, b"a", 0))))
 
 
-@pytest.mark.parametrize("state_format", [*RELEASED_FORMATS, STATE_FORMAT])
+@pytest.mark.parametrize("state_format", KNOWN_FORMATS)
 def test_one_command_can_make_a_file_and_move_it(state_format: int) -> None:
     shard = Shard(state_format=state_format)
     for path in ("a", "b"):
