@@ -67,11 +67,12 @@ def cluster(shared_s3):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("first", [0, 1], ids=["even", "odd"])
 @pytest.mark.parametrize("action", ["import", "refresh", "replace", "copy"])
-def test_a_kill_leaves_the_old_or_the_new_tree(cluster, s3, action):
+def test_a_kill_leaves_the_old_or_the_new_tree(cluster, s3, action, first):
     is_refresh, buckets = action in ("refresh", "replace"), []
     possible = [None, OLD] if action == "import" else [OLD, NEW] if is_refresh else [OLD]
-    for step in count():
+    for step in count(first, 2):
         buckets.append(bucket := Bucket(s3, versions=action != "import"))
         bucket.change(OLD)
         if action != "import":

@@ -15,6 +15,7 @@ from nokv.types.tokens import ContinueToken
 
 PROGRAMS = 20
 """Of each seed."""
+PARTS = 4
 SUCCESSES_MIN = 4
 """Of each kind that a token may send, in the programs of one seed."""
 
@@ -25,22 +26,23 @@ def test_each_kind_has_a_builder_and_a_row_in_the_table() -> None:
     assert {kind for kind, need in NEEDS.items() if need is never} == set(REFUSED) - {ContinueToken}
 
 
-def _run(seed: int, programs: int, focused_steps: int) -> None:
+def _run(seed: int, programs: int, focused_steps: int, part: slice) -> None:
     succeeded: Counter[str] = Counter()
-    for number in range(seed * programs, (seed + 1) * programs):
+    for number in range(seed * programs, (seed + 1) * programs)[part]:
         succeeded += Program(number).run()
-    for number, kind in enumerate(KINDS, seed):
+    for number, kind in list(enumerate(KINDS, seed))[part]:
         succeeded += Program(number, [kind]).run(focused_steps)
-    rare = [kind.__name__ for kind in KINDS if succeeded[kind.__name__] < SUCCESSES_MIN]
+    rare = [kind.__name__ for kind in KINDS[part] if succeeded[kind.__name__] < SUCCESSES_MIN]
     assert not rare, "the programs are too weak for these kinds"
 
 
 @pytest.mark.seeds(1)
 def test_random_programs(seed: int) -> None:
-    _run(seed, PROGRAMS, 20)
+    _run(seed, PROGRAMS, 20, slice(None))
 
 
 @pytest.mark.long
 @pytest.mark.seeds(1)
-def test_more_random_programs(seed: int) -> None:
-    _run(seed + 1, 10 * PROGRAMS, 200)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_more_random_programs(seed: int, part: int) -> None:
+    _run(seed + 1, 10 * PROGRAMS, 200, slice(part, None, PARTS))
