@@ -51,6 +51,11 @@ def edits(kinds: tuple[str, ...]) -> st.SearchStrategy[Edit]:
     return st.builds(edit, st.sampled_from(kinds), st.integers(0, 11 * 7 * 3 * 4 - 1))
 
 
+def rivals(theirs: list[Edit]) -> list[Edit]:
+    """Return edits that take some of the same new names. By chance, that is too rare."""
+    return [one for one in theirs if one.kind in ("create", "mkdir", "symlink") and one.thing % 2]
+
+
 class Editor:
     def __init__(self, fs: AsyncClient) -> None:
         self._fs = fs

@@ -14,7 +14,7 @@ from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from tests.merging import oracle, properties
-from tests.merging.edits import NAMES, PLAIN, REFUSALS, VIEWS, Edit, Editor, edits
+from tests.merging.edits import NAMES, PLAIN, REFUSALS, VIEWS, Edit, Editor, edits, rivals
 from tests.merging.trees import Copier, Ignored, Tree, shown, views
 from tests.merging.watching import (
     before_merges,
@@ -155,14 +155,14 @@ class Merging(RuleBasedStateMachine):
     def merge_back(self, index: int, theirs, ours, how: How, choice) -> None:
         clone = self.clones[index % len(self.clones)]
         self.runner.run(self._edit(clone.path, theirs))
-        self.runner.run(self._edit(ORIGIN, ours))
+        self.runner.run(self._edit(ORIGIN, rivals(theirs) + ours))
         self.runner.run(self._merge(clone, clone.path, ORIGIN, how, choice))
 
     @rule(index=INDEXES, theirs=SOME, ours=OURS, how=HOWS, choice=CHOICES)
     def update(self, index: int, theirs, ours, how: How, choice) -> None:
         clone = self.clones[index % len(self.clones)]
         self.runner.run(self._edit(ORIGIN, theirs))
-        self.runner.run(self._edit(clone.path, ours))
+        self.runner.run(self._edit(clone.path, rivals(theirs) + ours))
         self.runner.run(self._merge(clone, ORIGIN, clone.path, how, choice))
 
     @rule(index=INDEXES, pair=st.integers(0, 20), how=HOWS, choice=CHOICES)
