@@ -52,6 +52,7 @@ from nokv.client.versions.snapshots import (
 from nokv.client.versions.stored_imports import StoredImports, undoes_copy
 from nokv.errors import (
     AlreadyExists,
+    Forbidden,
     InvalidArgument,
     LockHeld,
     NokvError,
@@ -336,7 +337,12 @@ class Runs(Part):
         self._need_root()
         if re.fullmatch(reserved.OWNER, owner):
             return owner, last
-        tokens = await Tokens(self._core, self._options).list(ended=True)
+        try:
+            tokens = await Tokens(self._core, self._options).list(ended=True)
+        except Forbidden:
+            message = f"finding the token named {owner} needs the admin secret"
+            hint = "put it into NOKV_TOKEN, or use the name that nokv run --list --all shows"
+            raise Forbidden(message, hint=hint) from None
         labels = [one.label for one in tokens if one.name == owner]
         if len(labels) != 1:
             message = f"{len(labels) or 'no'} tokens are named {owner}"

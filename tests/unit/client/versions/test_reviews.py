@@ -36,6 +36,10 @@ def reviewing(test):
 async def test_only_the_operator_reaches_the_copies_of_others(running, root, agent, run):
     assert run.name == f"{(await agent.tokens.own()).label}/fix"
     assert (await root.runs.get("agent/fix")).copy == run.copy
+    async with running.connect(caller=Caller()) as without_secret:
+        assert (await without_secret.runs.get(run.name)).copy == run.copy
+        with pytest.raises(errors.Forbidden, match="agent"):
+            await without_secret.runs.get("agent/fix")
     assert not await root.runs.list()
     assert (await root.workspaces.origin(run.copy)).command == "make fix"
     other = await root.tokens.create("other", write="/w", user="1000:1000")
