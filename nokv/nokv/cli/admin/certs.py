@@ -93,7 +93,7 @@ def _node(options: argparse.Namespace) -> int:
     made = certs.make_node(options.dir, options.number, hosts, _days(options, certs.LEAF_DAYS))
     _print_result(made)
     whose = "each node" if options.number is None else f"node {options.number}"
-    print(f"add this to node.toml of {whose}, with the paths on that machine:\n")
+    print(f"set this in node.toml of {whose}, with the paths on that machine:\n")
     print("[tls]")
     for name in ("ca", "cert", "key"):
         print(f"{name} = {json.dumps(str(getattr(made, name).absolute()))}")
