@@ -22,6 +22,8 @@ class Bucket:
     """Its objects lie below `data/`. `check` fails if anybody else has changed the bucket."""
 
     def __init__(self, server: S3Server, *, versions: bool = False) -> None:
+        if versions and type(server).__name__ == "Garage":
+            pytest.skip("Garage has no versions")
         self.name, self.versions = f"b-{secrets.token_hex(6)}", versions
         self.url, self.path = f"s3://{self.name}/data", f"/{self.name}/x"
         self.s3 = botocore.session.Session().create_client("s3", endpoint_url=server.endpoint)

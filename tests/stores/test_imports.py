@@ -53,10 +53,7 @@ def cluster(shared_s3):
 
 @pytest.fixture
 def bucket(s3, request):
-    versions = getattr(request, "param", False)
-    if versions and type(s3).__name__ == "Garage":
-        pytest.skip("Garage has no versions")
-    made = Bucket(s3, versions=versions)
+    made = Bucket(s3, versions=getattr(request, "param", False))
     made.change(FILES)
     yield made
     made.check()

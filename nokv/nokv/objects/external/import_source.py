@@ -106,12 +106,9 @@ class SourceBucket(S3Client):
                 if status in (412, 416):
                     raise _changed(url, "changed") from error
                 # A version can be a delete marker, or unknown to a bucket that was made anew.
-                is_gone = status == 404 or (version and status in (400, 405))
-                if (
-                    is_gone
-                    and code != "NoSuchBucket"
-                    and not (refused.blames_key or refused.region)
-                ):
+                # Garage names its region in every error, so that means nothing in a 404.
+                is_gone = status == 404 or (version and status in (400, 405) and not refused.region)
+                if is_gone and code != "NoSuchBucket" and not refused.blames_key:
                     raise _changed(url, "deleted") from error
                 if _UNPARSED.search(str(error)):
                     return None
