@@ -220,7 +220,10 @@ class TargetBucket(S3Client):
             with suppress(OSError):
                 await asyncio.wait_for(call("abort_multipart_upload"), ABORT_S)
             raise
-        return _etag(done["ETag"])
+        if etag := _etag(done.get("ETag")):
+            return etag
+        found = await self.head(key)  # some versions of Ceph answer with an empty ETag
+        return found.etag if found and found.run == self._run else ""
 
     async def abort(self, key: str) -> None:
         """Abort the unfinished uploads to a key, if the server and the credentials allow it."""
