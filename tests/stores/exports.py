@@ -81,7 +81,7 @@ async def killed(addresses: str, endpoint: str, url: str, steps: int) -> None:
         async def call(self: TargetBucket, *args: Any, **kwargs: Any) -> Any:
             nonlocal steps
             reply = await method(self, *args, **kwargs)
-            steps -= args[0] != "get_object"
+            steps -= args[0] not in ("get_object", "head_object")
             if not steps:
                 os.kill(os.getpid(), signal.SIGKILL)
             return reply
