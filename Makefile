@@ -3,7 +3,7 @@
 #   make demo       a three-node cluster on this machine, through two leader kills
 #   make check      lint, types and unit tests, in at most three minutes on two cores
 #   make test       lint, types and tests of every kind, in at most ten
-#   make proof      campaigns, the model, whole jobs and long tests; CI runs it after `make test`
+#   make proof      campaigns, the model, whole jobs and long tests; CI runs it last
 #   make help       the other targets
 
 SHELL := /bin/sh
@@ -31,6 +31,11 @@ PROJECT := $(VENV)/.project
 STAMP := $(VENV)/.installed
 FUSE := $(VENV)/.fuse
 PIP_INSTALL := $(BIN)/python -m pip install --quiet
+UV_INSTALL = $(BIN)/uv pip install --quiet --python $(@D) --no-build-isolation
+
+# Install the lock $(1). uv is much faster, but only pip finds a mirror that pip's settings name.
+install = $(UV_INSTALL) --require-hashes -r $(1) || { echo "== uv has failed: trying pip"; \
+	$(PIP_INSTALL) --require-hashes --no-build-isolation --use-pep517 -r $(1); }
 
 UV_COMPILE = $(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url \
 	--no-header --python-version 3.11 $(if $(UPGRADE),--upgrade)
@@ -59,8 +64,9 @@ $(RUNTIME): $(RUNTIME_LOCK) $(BUILD_LOCK) deploy/system-packages.sh
 		rm -rf $(VENV) && "$$PYTHON" -m venv $(VENV); \
 	fi
 	@echo "== installing what NoKV runs with ($(RUNTIME_LOCK))"
-	@$(PIP_INSTALL) --require-hashes --only-binary :all: -r $(BUILD_LOCK)
-	@$(PIP_INSTALL) --require-hashes --no-build-isolation --use-pep517 -r $(RUNTIME_LOCK)
+	@sed -n '/^uv==/,/[^\\]$$/p' $(LOCK) | \
+		$(PIP_INSTALL) --require-hashes --only-binary :all: -r $(BUILD_LOCK) -r /dev/stdin
+	@$(call install,$(RUNTIME_LOCK))
 	@touch $@
 
 $(PROJECT): pyproject.toml $(RUNTIME)
@@ -70,7 +76,7 @@ $(PROJECT): pyproject.toml $(RUNTIME)
 
 $(STAMP): $(LOCK) $(RUNTIME) | $(PROJECT)
 	@echo "== installing what its development needs ($(LOCK))"
-	@$(PIP_INSTALL) --require-hashes --no-build-isolation --use-pep517 -r $(LOCK)
+	@$(call install,$(LOCK))
 	@touch $@
 
 # pyfuse3 has no wheel. Where it cannot be built, its tests are skipped. Without optimization the
@@ -83,6 +89,7 @@ $(FUSE): $(FUSE_LOCK) | $(STAMP)
 
 # Each test belongs to one target, by its markers: see tests/targets.py.
 PARALLEL = -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+EACH_CHANGE := --target test --target test-more
 QUICK := -q -m "not (cluster or s3 or long or seeds or hypothesis)" tests/unit
 
 # Run mypy beside pytest with the arguments $(1), and print its result last. The first pytest only
@@ -106,6 +113,11 @@ check: lint
 .PHONY: test
 test: lint
 	$(call types_beside_tests,--durations 10)
+
+## make test-more    the tests that CI runs for each change, and that do not fit into `make test`
+.PHONY: test-more
+test-more: venv
+	@$(BIN)/python -m pytest $(PARALLEL) --target test-more --times --durations 10
 
 # The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
 SEED ?= 0
@@ -135,13 +147,13 @@ test-mount: venv
 	@echo "== pjdfstest and fsx: the first time, they are compiled"
 	@$(BIN)/python -m nokv.testing.programs pjdfstest >/dev/null
 	@$(BIN)/python -m nokv.testing.programs fsx >/dev/null
-	@$(BIN)/python -m pytest --target test-mount --target test -m "mount or fuse" --durations 10
+	@$(BIN)/python -m pytest --target test-mount $(EACH_CHANGE) -m "mount or fuse" --durations 10
 
 ## make test-readers the tests of mounted snapshots with reader processes, without and with caches
 .PHONY: test-readers
 test-readers: venv
 	@for caches in "" 1; do NOKV_TEST_READERS=1 NOKV_TEST_CACHES=$$caches $(BIN)/python -m pytest \
-		--target test-mount --target test tests/posix \
+		--target test-mount $(EACH_CHANGE) tests/posix \
 		-k "(snapshot or disk_cache or placed_directory) and not pyfuse3 and not million" || exit; done
 
 ## make test-csi     all tests of the driver for Kubernetes, with csi-sanity; as root
@@ -149,7 +161,7 @@ test-readers: venv
 test-csi: venv
 	@echo "== csi-sanity: the first time, it is compiled"
 	@$(BIN)/python -m nokv.testing.programs csi-sanity >/dev/null
-	@$(BIN)/python -m pytest --target test-csi --target test-long --target test tests/csi
+	@$(BIN)/python -m pytest --target test-csi --target test-long $(EACH_CHANGE) tests/csi
 
 ## make test-console  each view and button of the console in Chromium; SCREENSHOTS=DIR keeps pictures
 .PHONY: test-console
@@ -169,7 +181,7 @@ test-gateway: $(VENV)/spark/.jars
 	@echo "== S3 clients: the first time, they are installed, and versitygw is compiled"
 	@for name in aws delta-rs duckdb nginx rclone versitygw; do \
 		$(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
-	@$(<D)/bin/python -m pytest --target test-gateway --target test-long --target test \
+	@$(<D)/bin/python -m pytest --target test-gateway --target test-long $(EACH_CHANGE) \
 		tests/unit/gateway tests/gateway $(ARGS)
 
 ## make test-images  campaigns in containers, the image, compose file and workflow: minutes, as root
@@ -184,7 +196,6 @@ test-kubernetes: venv
 
 # Create a further environment in the folder of the target, with the Python $(1) and the locks $(2).
 # It shares the programs of nokv.testing.programs with the first one.
-UV_INSTALL = $(BIN)/uv pip install --quiet --python $(@D) --no-build-isolation
 define environment
 	@echo "== installing $(2) in $(@D)"
 	@python="$(1)" && $(BIN)/uv venv --quiet --allow-existing --python "$$python" $(@D)
@@ -239,7 +250,7 @@ $(VENV)/python-lowest/.installed: $(LOWEST_LOCK) pyproject.toml | $(STAMP)
 test-pythons: $(PYTHONS:%=$(VENV)/python-%/.installed)
 	@failed=; for folder in $(^D); do \
 		echo "== $$folder"; \
-		$$folder/bin/python -m pytest $(PARALLEL) --target test $(QUICK) || failed="$$failed $$folder"; \
+		$$folder/bin/python -m pytest $(PARALLEL) $(EACH_CHANGE) $(QUICK) || failed="$$failed $$folder"; \
 		$$folder/bin/python -m pytest -q -k "not pyfuse3" $(SMOKE) || failed="$$failed $$folder"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "failed:$$failed"; exit 1; fi

@@ -62,7 +62,7 @@ def main() -> int:
     begun_s = time.monotonic()
     listing = Listing()
     output = io.StringIO()
-    chosen = ["--target", "bugs", "--target", "test", "-m", "planted or stock"]
+    chosen = ["--target=bugs", "--target=test", "--target=test-more", "-m", "planted or stock"]
     with contextlib.redirect_stdout(output):
         code = pytest.main(["-q", *chosen, *sys.argv[1:]], plugins=[listing])
     if code != pytest.ExitCode.OK:

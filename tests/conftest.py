@@ -140,7 +140,6 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_collection_finish() -> None:
     """Let the garbage collector skip the tests themselves, which live to the end."""
     gc.freeze()
-    gc.set_threshold(50_000, 20, 100)  # as in a node
 
 
 # --- S3 servers -----------------------------------------------------------------------------------
@@ -362,6 +361,7 @@ def _loopback_only() -> Generator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    gc.set_threshold(50_000, 20, 100)  # as in a node
     if config.getoption("--target"):
         config.pluginmanager.register(Targets(config.getoption("--target")))
     if config.getoption("--times"):
@@ -379,7 +379,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if hypothesis.settings.get_current_profile_name() == "ci":
         # It draws constants of the modules imported so far too: the tests that a worker happened
         # to run before would choose the examples.
-        providers.HypothesisProvider._local_constants = Constants()  # type: ignore[assignment]
+        providers._get_local_constants = Constants
     # argparse searches the disk for translations of its texts: a quarter of a command's time here.
     argparse._ = functools.cache(argparse._)
     logging.getLogger().addHandler(_collector)

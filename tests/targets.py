@@ -25,6 +25,7 @@ MARKERS = {
     "gateway": "test-gateway",
     "azure": "test-stores",
     "long": "test-long",
+    "more": "test-more",
 }
 """The markers that take a test out of `make test`, and the target that runs it instead.
 

@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - name: Check that the tag is the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
-      - run: sudo make dist test
+      - run: sudo make dist test test-more
       - name: Build the image
         run: |
           image="nokv:${GITHUB_REF_NAME#v}"

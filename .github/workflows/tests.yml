@@ -1,4 +1,4 @@
-# Each change runs `make test` and `make proof`, and builds the site and the packages.
+# Each change runs `.ci/run`, and builds the site and the packages.
 # The slower targets run in full at night.
 name: tests
 

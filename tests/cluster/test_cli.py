@@ -24,7 +24,7 @@ from nokv.local.cluster import LocalCluster, probe
 from nokv.local.folder import ClusterFolder
 from nokv.local.ports import free_ports
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.more, pytest.mark.cluster, pytest.mark.usefixtures("quiet")]
 
 PROGRAM = [sys.executable, "-m", "nokv.cli"]
 

@@ -19,6 +19,8 @@ from tests.unit.client.loopback import served
 
 from nokv.fsspec import NokvFileSystem
 
+pytestmark = pytest.mark.more
+
 NODES = pytest.param("nodes", marks=[pytest.mark.cluster, pytest.mark.long])
 
 

@@ -26,7 +26,7 @@ from nokv.objects.layout import ObjectName, format_name
 from nokv.objects.stores.local import LocalStore
 from nokv.wire.rpc import RunGc
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.more, pytest.mark.cluster, pytest.mark.usefixtures("quiet")]
 
 SETTINGS = {
     "worker.interval_ms": 100,

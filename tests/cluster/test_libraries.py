@@ -57,6 +57,7 @@ def use_in_two_processes(use: Callable[[str], Any], method: str, top: str) -> No
     use(f"{top}/again")
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.parametrize("use", [use_numpy, use_safetensors])
 def test_a_library_writes_and_reads_back(

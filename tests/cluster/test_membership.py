@@ -282,6 +282,7 @@ def test_a_removed_node_disturbs_nobody() -> None:
         asyncio.run(main(one))
 
 
+@pytest.mark.more
 def test_the_list_shows_the_peer_address_of_the_settings(capsys) -> None:
     settings = WITHOUT_WORKER | {"peer.advertise": "127.0.0.1:9"}  # nobody dials a lone node
     with LocalCluster.start(1, settings=settings) as cluster:

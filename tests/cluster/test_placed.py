@@ -52,7 +52,7 @@ from nokv.types.shards import shard_of
 from nokv.types.values import At, Caller, InodeFlag
 from nokv_fuse.cluster import Requests
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.more]
 
 BIG = os.urandom(700_000)
 

@@ -71,6 +71,7 @@ def status_with(url: str, secret: str) -> int:
     return httpx2.post(url, headers=headers, json=message, timeout=60).status_code
 
 
+@pytest.mark.more
 def test_each_agent_has_its_own_rights(url: str, operator: nokv.Client) -> None:
     first = operator.tokens.create("a", write="/agents/a", user=1000).secret
     second = operator.tokens.create("b", write="/agents/b", user=1000).secret
@@ -96,6 +97,7 @@ def test_each_agent_has_its_own_rights(url: str, operator: nokv.Client) -> None:
     assert operator.read_text("/agents/a/plan") == TEXT
 
 
+@pytest.mark.more
 def test_other_tokens_are_refused(
     url: str, operator: nokv.Client, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

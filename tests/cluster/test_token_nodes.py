@@ -186,6 +186,7 @@ def test_a_client_without_a_certificate_needs_a_token(cluster: LocalCluster) -> 
     asyncio.run(test())
 
 
+@pytest.mark.more
 def test_a_node_that_is_cut_off_stops_serving_and_its_clients_go_on(cluster: LocalCluster) -> None:
     async def test() -> None:
         secret = await create(cluster, "patient")

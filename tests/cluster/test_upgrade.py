@@ -182,6 +182,7 @@ async def check_old_flags(cluster: LocalCluster, shard: int) -> None:
             await fs.remove_tree("/other/tree")
 
 
+@pytest.mark.more
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("released", released_before(STATE_FORMAT)[::-1])
 @pytest.mark.long(keep=1)
@@ -307,6 +308,7 @@ def node_of(kept: Path, folder: Path) -> Iterator[tuple[LocalCluster, Any, Local
         yield cluster, text, LocalStore(home.node_path(1) / "store") if "contents" in text else None
 
 
+@pytest.mark.more(keep=2)
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
 @pytest.mark.s3
 @pytest.mark.parametrize("kept", data_directory.kept(), ids=lambda path: path.name)

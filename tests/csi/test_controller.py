@@ -16,7 +16,7 @@ from nokv_csi.controller import BYTES_PER_ENTRY, ENTRIES_MIN, Controller
 from nokv_csi.errors import Code, Refusal, refusing
 from nokv_csi.spec import csi_pb2 as csi
 
-pytestmark = [pytest.mark.cluster, pytest.mark.fuse]
+pytestmark = [pytest.mark.more, pytest.mark.cluster, pytest.mark.fuse]
 
 
 def limits(fs, name: str) -> tuple[int, int]:

@@ -57,6 +57,7 @@ def away(cluster) -> Iterator[None]:
         cluster.wait_ready()
 
 
+@pytest.mark.more
 def test_pods_get_new_mounts_without_the_kubelet(machine):
     volume = Volume(machine, "revived", machine.create("revived"))
     writer, reader = volume.publish("writer"), volume.publish("reader", readonly=True)
@@ -81,6 +82,7 @@ def test_pods_get_new_mounts_without_the_kubelet(machine):
     volume.remove("writer", "reader")
 
 
+@pytest.mark.more
 def test_publish_repairs_the_staged_mount(machine, fs):
     volume = Volume(machine, "repaired", machine.create("repaired"))
     first = volume.publish("first")
@@ -90,6 +92,7 @@ def test_publish_repairs_the_staged_mount(machine, fs):
     volume.remove("first", "second")
 
 
+@pytest.mark.more
 def test_the_mounter_stores_everything_before_it_ends(machine, fs):
     volume = Volume(machine, "stored", machine.create("stored", parameters=WRITE_BACK))
     root = volume.publish("pod")
@@ -111,6 +114,7 @@ def test_the_mounter_stores_everything_before_it_ends(machine, fs):
     assert machine.metric("nokv_csi_mount_up", volume) is None
 
 
+@pytest.mark.more
 @pytest.mark.allow_logs(r"nokv\.client")
 def test_a_dead_mount_is_removed_without_the_cluster(machine, cluster):
     volume = Volume(machine, "dead", machine.create("dead"))
@@ -143,6 +147,7 @@ def test_a_living_mount_is_removed_without_the_cluster(machine, cluster, is_aske
         volume.remove("pod")
 
 
+@pytest.mark.more
 @pytest.mark.allow_logs(r"nokv\.client")
 def test_unstage_waits_until_data_is_stored(machine, cluster, fs):
     volume = Volume(machine, "waiting", machine.create("waiting", parameters=WRITE_BACK))

@@ -13,7 +13,7 @@ from tests.deploy.test_monitoring import USED
 from nokv_csi.commands import VOLUMES_MAX
 from nokv_csi.spec import csi_pb2 as csi
 
-pytestmark = [pytest.mark.cluster, pytest.mark.fuse]
+pytestmark = [pytest.mark.more, pytest.mark.cluster, pytest.mark.fuse]
 
 
 def errno_of(work) -> int:

@@ -17,6 +17,8 @@ from nokv.cli import main
 from nokv.server import config
 from nokv.testing.programs import ProgramUnavailable, program
 
+pytestmark = pytest.mark.more
+
 CHART = Path(__file__).parents[2] / "deploy" / "helm"
 LEAST = "bucket.url=s3://bucket/prefix,bucket.secret=keys"
 MOST = (

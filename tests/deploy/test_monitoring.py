@@ -43,6 +43,7 @@ def sampled(address):
     return set(re.findall(r"^(\w+)[ {]", page.decode(), re.MULTILINE)), page.decode()
 
 
+@pytest.mark.more
 def test_each_alert_fires_for_its_cause():
     cases = Path(__file__).with_name("alerts_test.yaml")
     promtool("test", "rules", cases)
@@ -63,6 +64,7 @@ def test_the_queries_of_the_board_are_valid(tmp_path):
     assert len(queries) > 10
 
 
+@pytest.mark.more
 @pytest.mark.cluster
 def test_nodes_report_the_metrics():
     with LocalCluster.start(2, tls=True) as cluster:
@@ -72,6 +74,7 @@ def test_nodes_report_the_metrics():
     promtool("check", "metrics", text=page)
 
 
+@pytest.mark.more
 @pytest.mark.fuse
 @pytest.mark.skipif(os.geteuid() or not Path("/dev/fuse").exists(), reason="mounting needs root")
 def test_mounts_report_the_metrics(tmp_path):

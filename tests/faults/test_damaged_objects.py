@@ -108,6 +108,7 @@ RANGES = [
 ]
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("block", "offset"),
@@ -177,6 +178,7 @@ async def delete(place: Place, name: str) -> None:
     await store.close()
 
 
+@pytest.mark.more(keep=1)
 def test_a_lost_object_is_named_and_nothing_else_is_lost(place: Place, fs: Client) -> None:
     data = os.urandom(LENGTH)
     blocks = stored(place, fs, data)
@@ -193,6 +195,7 @@ def test_a_lost_object_is_named_and_nothing_else_is_lost(place: Place, fs: Clien
     assert fs.read("/d/f") == data
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.allow_logs("the object store is not ours")
 def test_the_bucket_of_another_volume_is_refused_and_left_alone(

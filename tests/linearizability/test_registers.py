@@ -94,6 +94,7 @@ def corrupt(rng: random.Random, history: list[Operation]) -> None:
     history[index] = msgspec.structs.replace(operation, result=result)
 
 
+@pytest.mark.more
 def test_it_agrees_with_the_general_search() -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")

@@ -237,6 +237,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.more
 @pytest.mark.fuse
 def test_clients_and_mounts_end_with_a_killed_campaign(address: str, tmp_path: Path) -> None:
     """Also those that are suspended."""

@@ -55,6 +55,7 @@ def test_small_limits(seed: int) -> None:
         run(NamespaceMachine, _examples(seed))
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 def test_views(seed: int) -> None:
     """Careful examples: copies of copies, which are all flattened in the end."""
@@ -98,6 +99,7 @@ def test_rewritten_packs(seed: int) -> None:
     run(delegating(focused("repack")), _examples(seed, DELEGATING_EXAMPLES))
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=2)
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("area", ["all", "names", "bodies", "replace", "flatten", "runs"])
@@ -157,6 +159,7 @@ class OnLmdb(NamespaceMachine):
         return world
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 def test_lmdb(seed: int) -> None:
     run(OnLmdb, _examples(seed, LMDB_EXAMPLES))

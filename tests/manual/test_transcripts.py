@@ -22,13 +22,15 @@ PAGES = {
 PAGES["README.md"] = "".join((ROOT / "README.md").read_text(encoding="utf-8").split("\n### ")[2:])
 """Without the first example, which needs torch."""
 CASES = [(page, ALICE) for page in PAGES] + [(page, 0) for page in PAGES if "tutorials" in page]
-IN_MAKE_TEST = ("docs/tutorials/getting-started.md", 0), ("README.md", ALICE)
-CASES.sort(key=lambda case: case not in IN_MAKE_TEST)
+MARKS = dict.fromkeys(CASES, pytest.mark.mount) | {
+    ("README.md", ALICE): (),
+    ("docs/tutorials/getting-started.md", 0): pytest.mark.more,
+    ("docs/guides/operations/security.md", ALICE): pytest.mark.more,
+}
 
 
-@pytest.mark.mount(keep=len(IN_MAKE_TEST))
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("page", "uid"), CASES)
+@pytest.mark.parametrize(("page", "uid"), [pytest.param(*one, marks=MARKS[one]) for one in CASES])
 def test_a_page(page: str, uid: int) -> None:
     has_programs = all(map(shutil.which, ("fusermount3", "ip")))
     if os.geteuid() or not Path("/dev/fuse").exists() or not has_programs:

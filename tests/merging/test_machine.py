@@ -34,6 +34,7 @@ def check(seed: int, examples: int) -> None:
     assert all(SEEN[outcome] for outcome in wanted), SEEN
 
 
+@pytest.mark.more
 def test_a_few_merges_agree_with_deep_copies() -> None:
     check(1, 24)
 

@@ -129,6 +129,7 @@ def check(seed: int, examples: int, drawn: SearchStrategy[T], run: Callable[[T],
     example()
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("examples", [20, pytest.param(200, marks=pytest.mark.mount)])
 def test_two_processes(mount: Namespace, seed: int, examples: int) -> None:
@@ -141,6 +142,7 @@ def test_two_processes(mount: Namespace, seed: int, examples: int) -> None:
         check(seed, examples, programs, run)
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("examples", [2, pytest.param(20, marks=pytest.mark.mount)])
 def test_two_machines(

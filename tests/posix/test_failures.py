@@ -172,6 +172,7 @@ def test_without_a_majority_programs_wait_and_then_fail(
 # --- the object store -----------------------------------------------------------------------------
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("away_s", [5, pytest.param(60, marks=pytest.mark.mount)])
 def test_a_store_that_is_away(
     tmp_path: Path, binding: str, check_log: Callable[..., None], away_s: int

@@ -40,6 +40,7 @@ def fstab(namespace: Namespace, address: str, tmp_path: Path) -> Namespace:
     return namespace
 
 
+@pytest.mark.more
 def test_a_line_of_fstab(fstab: Namespace, address: str) -> None:
     fstab.shell(f"""
         mount -t fuse.nokv {address} $M -o defaults,allow_other,nofail,log={fstab.log}

@@ -259,6 +259,7 @@ for lock in fcntl.lockf, fcntl.flock:
 """
 
 
+@pytest.mark.more
 def test_an_open_file_shows_what_another_machine_writes(mount: Namespace) -> None:
     """Also if the size remains the same, so that the kernel notices nothing by itself."""
     nokv = " ".join(NOKV)
@@ -346,6 +347,7 @@ def test_a_lock_shows_the_present_file_and_path(mount: Namespace) -> None:
     mount.shell(f"{nokv} umount /mnt/other")
 
 
+@pytest.mark.more
 def test_signals_end_a_wait_for_a_lock(mount: Namespace) -> None:
     """A killed program leaves the queue: otherwise nobody would ever get the lock again."""
     mount.shell("touch $M/waits")

@@ -31,6 +31,7 @@ def work(namespace: Namespace, request: pytest.FixtureRequest) -> Iterator[Names
     namespace.nokv("workspace", "delete", "/work")
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize("work", [(), ("--cache-metadata",), ("--write-back",)], indirect=True)
 def test_programs_in_the_target_go_on(work: Namespace) -> None:
@@ -52,6 +53,7 @@ def test_programs_in_the_target_go_on(work: Namespace) -> None:
     assert shown.split() == ["old", *merged, *undone]
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize("option", ["", "--write-back"])
 def test_a_command_is_merged_if_it_succeeds(repo: Namespace, option: str) -> None:

@@ -28,6 +28,7 @@ def test_what_is_written_is_there_after_a_remount(mount: Namespace) -> None:
     assert mount.shell("seq 100000 | cmp - $M/kept/f; ls $M/kept") == "f\n"
 
 
+@pytest.mark.more
 def test_the_mount_of_a_dead_process_is_replaced(mount: Namespace) -> None:
     mount.shell("echo synced > $M/f; sync $M/f")
     mount.signal(signal.SIGKILL)
@@ -436,6 +437,7 @@ def test_an_unmount_while_the_kernel_closes_directories(
         assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_unmounts(namespace: Namespace, number: signal.Signals) -> None:
     command = (*NOKV, "mount", str(namespace.directory), *namespace.binding)
@@ -541,6 +543,7 @@ select.select([process], [], [])
 """
 
 
+@pytest.mark.more
 def test_a_forced_unmount_does_not_wait_for_the_cluster(
     tmp_path: Path, check_log: Callable[..., None], binding: str
 ) -> None:
@@ -621,6 +624,7 @@ def test_umount_waits_for_a_mount_in_another_pid_namespace(namespace: Namespace)
         assert process.wait(30) == 0
 
 
+@pytest.mark.more
 def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
     """The kernel takes it only after the READ that it was sent in."""
     process, _ = notified(namespace)
@@ -629,6 +633,7 @@ def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("how", ["nodes", "names"])
 def test_the_kernel_forgets_a_file(namespace: Namespace, how: str) -> None:
     """While the file is open, it remains usable."""

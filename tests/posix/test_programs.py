@@ -80,6 +80,7 @@ END""",
 }
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_programs(mounted: Namespace, name: str) -> None:

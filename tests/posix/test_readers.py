@@ -51,6 +51,7 @@ def run(space: Namespace, program: str, *options: str) -> None:
     assert not space.shell("grep -ls 'readers[.]reader' /proc/[0-9]*/cmdline || true")
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize(
     ("program", "options"),

@@ -58,6 +58,7 @@ def test_a_copy_is_accepted(repo: Namespace) -> None:
     assert (done.returncode, repo.shell(f"{RUN} --list")) == (0, ""), done.stderr
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize("option", ["--squash=root", "--read-only", "--squash=all", "--noexec"])
 def test_a_command_gains_no_rights(namespace: Namespace, option: str) -> None:

@@ -27,6 +27,7 @@ from nokv.local.cluster import LocalCluster
 from nokv_fuse.sandbox.seccomp import MACHINES
 
 pytestmark = [
+    pytest.mark.more,
     pytest.mark.fuse,
     pytest.mark.cluster,
     pytest.mark.skipif(

@@ -88,6 +88,7 @@ def requests(space: Namespace) -> Counter[str]:
     return Counter({name: sum(one["counts"]) for name, one in found.items()})
 
 
+@pytest.mark.more
 def test_a_second_pass_costs_nothing(space: Namespace, cluster: Cluster, binding: str) -> None:
     space.mount("--subdir", "/data")
     expected = space.shell(WORK)
@@ -165,6 +166,7 @@ def test_a_snapshot_below_a_closed_directory(space: Namespace, address: str) -> 
     space.unmount()
 
 
+@pytest.mark.more
 @pytest.mark.allow_logs("deleted or expired")
 def test_a_snapshot_that_ends(space: Namespace, address: str) -> None:
     with nokv.connect_sync(address) as fs:

@@ -19,6 +19,7 @@ from nokv.local.ports import free_ports
 pytestmark = pytest.mark.fuse
 
 
+@pytest.mark.more
 def test_figures_of_a_mount(namespace: Namespace, check_log: Callable[..., None]) -> None:
     check_log(namespace.log)
     (port,) = free_ports(1)  # nobody else takes it before the second mount

@@ -57,18 +57,21 @@ def kinds(*names: str) -> list[object]:
     return [names[0], *(pytest.param(name, marks=pytest.mark.mount) for name in names[1:])]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", kinds(*KINDS))
 def test_everything_goes_on_after_a_reload(space: Namespace, kind: str) -> None:
     run(space, mount(space, kind), "everything_goes_on")
     space.unmount()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", kinds(*KINDS[:2]))
 def test_readers_go_on_after_a_crash(space: Namespace, kind: str) -> None:
     run(space, mount(space, kind), "readers_go_on")
     space.unmount()
 
 
+@pytest.mark.more
 def test_no_sync_hides_what_write_back_has_lost(space: Namespace) -> None:
     run(space, mount(space, "write-back"), "no_sync_hides_a_loss")
     done = space.run(*NOKV, "umount", str(space.directory))
@@ -172,6 +175,7 @@ l.KeeperChannel.take_over = lambda _: time.sleep(99)""",
 """What a reload reports, and a fault of the new program. The last two follow the pause."""
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "reason", kinds("not callable", "uvloop", "tables have version", "in time")
 )

@@ -62,6 +62,7 @@ def top(operator: nokv.Client, namespace: Namespace, check_log) -> str:
     return top
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "options", [(), pytest.param(("--cache-metadata",), marks=pytest.mark.mount)]
 )

@@ -49,6 +49,7 @@ def address() -> Iterator[str]:
         yield found
 
 
+@pytest.mark.more
 def test_mounting_without_root(namespace: Namespace, user: tuple[str, ...]) -> None:
     """Meet one obstacle after the other, and remove each as the message says."""
     own = str(namespace.directory)

@@ -118,6 +118,7 @@ def test_a_killed_mount_leaves_a_prefix(
         print(f"{kept} of {len(results)} calls remain")
 
 
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.seeds(10)
 def test_without_a_kill_all_is_as_on_a_local_directory(

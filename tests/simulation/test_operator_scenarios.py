@@ -213,6 +213,7 @@ def skip_of_another_entry() -> None:
     assert stopped, "another entry than the operator meant was skipped"
 
 
+@pytest.mark.more(keep=2)
 @pytest.mark.planted("replication", "bug", keep=True)
 @pytest.mark.parametrize(
     ("scenario", "bug"),

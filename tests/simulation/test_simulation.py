@@ -70,6 +70,7 @@ def run_seed(seed: int, *, nodes: int | None = None, steps: int = STEPS) -> Simu
     return simulation
 
 
+@pytest.mark.more(keep=2)
 @pytest.mark.long(keep=4)
 @pytest.mark.seeds(10)
 def test_random_schedules_keep_every_promise(seed: int) -> None:

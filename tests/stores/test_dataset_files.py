@@ -101,6 +101,7 @@ def requests_of(job, rank, items):
 SIGNED = {"Hello": 1, "OpenStore": 1, "SignReads": 2}
 
 
+@pytest.mark.more
 @long(keep=1)
 @pytest.mark.parametrize("has_token", [True, False])
 @pytest.mark.parametrize("kind", ["packed", "placed", "imported"])
@@ -139,6 +140,7 @@ def start_machines(job, monkeypatch, **how):
             assert rank.read([-1, "007"]) == [ITEMS[-1], ITEMS[7]]
 
 
+@pytest.mark.more
 @long(keep=1)
 @pytest.mark.parametrize("kind", ["token", "confined"])
 def test_a_job_walks_once_and_its_manifest_ends_with_the_snapshot(job, monkeypatch, kind):

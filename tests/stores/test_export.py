@@ -325,6 +325,7 @@ async def test_the_last_copy_of_a_renamed_file_remains(
     await check("a/b", "a/new")
 
 
+@pytest.mark.more
 @with_client
 async def test_a_directory_without_files_deletes_nothing(fs: AsyncClient, bucket: Bucket) -> None:
     await fill(fs, {"sub/": b""})
@@ -380,6 +381,7 @@ async def test_a_skipped_name_fails_while_its_old_object_remains(
     assert bucket.contents() == {"new/a": b"new"}
 
 
+@pytest.mark.more
 @with_client
 async def test_objects_have_the_type_of_their_extension(fs: AsyncClient, bucket: Bucket) -> None:
     types = {"a.HTML": "text/html", "large.mp4": "video/mp4", "a.json.gz": "application/gzip"}
@@ -553,6 +555,7 @@ async def test_an_archived_object_fails_only_its_file(
         assert (copied.files, copied.failed) == (4, 1)
 
 
+@pytest.mark.more
 @with_client
 async def test_the_server_accepts_the_checksums(fs: AsyncClient, bucket: Bucket) -> None:
     await fill(fs, files := {"a": b"1", "folder/": b"", "large": LARGE})
@@ -662,6 +665,7 @@ STEPS = 12
 new manifest, and the deletion of two old segments."""
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("then", ["back", "again"])
 @pytest.mark.parametrize("steps", [4, *range(1, 4), *range(5, STEPS + 2)])

@@ -124,6 +124,7 @@ def test_a_file_of_several_chunks(cluster, bucket):
     run(cluster, check)
 
 
+@pytest.mark.more(keep=1)
 @both_kinds
 def test_a_read_never_returns_other_bytes(cluster, bucket):
     x = bucket.path
@@ -152,6 +153,7 @@ def test_a_read_never_returns_other_bytes(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @both_kinds
 def test_a_refresh_is_one_merge_that_keeps_local_changes(cluster, bucket):
@@ -193,6 +195,7 @@ def test_a_refresh_is_one_merge_that_keeps_local_changes(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @both_kinds
 def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
@@ -227,6 +230,7 @@ def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("write", ["patch", "replace", "truncate", "remove"])
 def test_a_copy_never_overwrites_a_concurrent_write(cluster, bucket, monkeypatch, write):
@@ -302,6 +306,7 @@ def test_a_change_of_a_foreign_object_is_noticed(cluster, s3, monkeypatch, bug):
         bucket.check()
 
 
+@pytest.mark.more
 def test_a_source_in_use_cannot_be_removed(cluster, bucket):
     x = bucket.path
 
@@ -383,6 +388,7 @@ def test_a_revert_does_not_bring_back_a_lost_object(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.more
 def test_only_an_operator_adds_a_source(cluster, bucket):
     async def test(fs):
         await fs.mkdir(home := f"/{bucket.name}", 0o777)
@@ -453,6 +459,7 @@ def test_read_permission_is_enough(cluster, bucket, s3, monkeypatch, tmp_path):
     assert run(cluster, lambda fs: tree(fs, bucket.path)) == FILES
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @both_kinds
 def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):

@@ -34,7 +34,7 @@ from nokv.objects.stores.s3 import S3Store
 from nokv.testing.minio import MinIO
 from nokv.testing.s3server import S3Server, S3ServerError
 
-pytestmark = [pytest.mark.s3, pytest.mark.usefixtures("s3_client")]
+pytestmark = [pytest.mark.more, pytest.mark.s3, pytest.mark.usefixtures("s3_client")]
 
 CALLS = ("put", "get", "head", "list", "delete", "ensure_bucket")
 

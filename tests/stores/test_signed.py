@@ -62,7 +62,7 @@ from nokv.wire.rpc import (
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import files_from_environment
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.more, pytest.mark.cluster]
 
 LIMIT_BYTES = 32 << 20
 SIGNS_PUTS = {"MinIO": True, "MinIO2024": True, "SeaweedFS": False, "Garage": False, "": False}

@@ -36,6 +36,12 @@ def _run(seed: int, programs: int, focused_steps: int, part: slice) -> None:
     assert not rare, "the programs are too weak for these kinds"
 
 
+@pytest.mark.seeds(3)
+def test_one_random_program(seed: int) -> None:
+    assert Program(seed).run().total()
+
+
+@pytest.mark.more
 @pytest.mark.seeds(1)
 def test_random_programs(seed: int) -> None:
     _run(seed, PROGRAMS, 20, slice(None))

@@ -54,6 +54,7 @@ def test_both_sides_commit(project: Project, base: str, theirs: str, ours: str) 
     assert not project.merge().id
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("base", "theirs"),
@@ -139,6 +140,7 @@ def test_following_keeps_what_it_drops(project: Project) -> None:
     assert (project.subjects("main"), project.subjects()) == ({"agent"}, {"agent", "owner"})
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("later", ["git branch keep", "commit b owner", "git gc -q"])
 def test_an_undo_removes_hooks_and_no_commit(project: Project, later: str) -> None:

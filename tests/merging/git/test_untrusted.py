@@ -33,6 +33,7 @@ def planted(project: Project) -> str:
         find . -path '*/.git/*' -type f | xargs grep -l planted || true""")
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("mode", [None, "auto"])
 @pytest.mark.parametrize(
@@ -97,6 +98,7 @@ def test_a_repository_in_a_new_workspace_is_refused(project: Project) -> None:
     project.refused(NotSupported, ignore=".git")
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     "damage",
@@ -156,6 +158,7 @@ def test_hooks_need_force(project: Project) -> None:
     assert planted(project)
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("first", "second"),

@@ -88,7 +88,9 @@ def ext4(shared: Namespace, tmp_path_factory: pytest.TempPathFactory) -> str:
 SLOWER: Final = [pytest.param(name, marks=pytest.mark.mount) for name in ("ext4", "pyfuse3")]
 
 
-@pytest.fixture(autouse=True, params=["tmpfs", "mount", *SLOWER])
+@pytest.fixture(
+    autouse=True, params=[pytest.param("tmpfs", marks=pytest.mark.more), "mount", *SLOWER]
+)
 def place(request: pytest.FixtureRequest, shared: Namespace, check_log: Any) -> str:
     """The directory below which the test runs."""
     if request.param == "tmpfs":

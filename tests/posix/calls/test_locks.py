@@ -10,6 +10,7 @@ import struct
 import time
 from collections.abc import Callable
 
+import pytest
 from tests.posix.calls.system import as_user, child, fails, make, opened, read
 
 OFD_GETLK, OFD_SETLK, OFD_SETLKW = 36, 37, 38
@@ -36,6 +37,7 @@ def is_free(path: str, kind: int, start: int = 0, length: int = 0) -> bool:
     return child(run) == 0
 
 
+@pytest.mark.more
 def test_record_locks_of_ranges() -> None:
     make("f")
     with opened("f") as fd:

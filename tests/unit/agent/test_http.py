@@ -28,6 +28,8 @@ from nokv.agent.mcp import http
 from nokv.serving import asgi
 from nokv.serving.token_clients import TokenClients
 
+pytestmark = pytest.mark.more
+
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory) -> dict[str, str]:

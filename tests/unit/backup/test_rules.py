@@ -509,6 +509,7 @@ def run(seed: int, without: str = "") -> list[str]:
     return trace
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 def test_the_rules_hold(seed: int) -> None:
     for number in range(1000 * seed, 1000 * (seed + 1)):

@@ -113,6 +113,7 @@ def test_a_full_disk_is_named(nokv: Callable[..., Done], tmp_path: Path) -> None
     )
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     "line", ["cat /cut", pytest.param("get /cut -", marks=pytest.mark.long), "config example"]

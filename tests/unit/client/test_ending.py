@@ -17,6 +17,8 @@ from nokv import connect_sync
 from nokv.client import sync_files
 from nokv.errors import CursorTooOld
 
+pytestmark = pytest.mark.more
+
 SUSPENDED = """
 import sys
 import nokv

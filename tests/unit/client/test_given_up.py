@@ -142,6 +142,7 @@ def test_cancelled_in_any_turn_of_its_clean_up(work: Work) -> None:
     run(test)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("times", [1, 3])
 def test_cancelled_in_any_turn_of_an_upload(times: int) -> None:
     async def test(cluster: Cluster, fs: AsyncClient) -> None:

@@ -99,7 +99,8 @@ def test_the_workflow_runs_every_target_of_tests() -> None:
     jobs = yaml.safe_load(read(".github/workflows/tests.yml"))["jobs"]
     nightly = jobs["nightly"]["strategy"]["matrix"]["target"]
     every = {*TARGETS, "test-readers", "test-pythons"}
-    assert {"test", *nightly} == every - {"test-kubernetes"}  # needs a cluster
+    in_ci = re.findall(r"^make (test\S*)", read(".ci/run"), re.MULTILINE)
+    assert {*in_ci, *nightly} == every - {"test-kubernetes"}  # needs a cluster
     selected = set(re.findall(r"--target ([a-z-]+)", read("Makefile")))
     assert selected | {"bugs"} == set(TARGETS)  # tests/bugs.py selects its own
 

@@ -575,6 +575,7 @@ def in_a_worker_of_a_transaction(fs: NokvFileSystem) -> None:
     fsspec.filesystem("nokv").pipe("/log", b"")
 
 
+@pytest.mark.more
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_other_processes_cannot_write_past_a_transaction(fs: NokvFileSystem, method: str) -> None:

@@ -21,6 +21,8 @@ from nokv.fsspec.writer import Held, Writer
 from nokv.types.commands import Atomic, LeaseUploads, Op
 from nokv.types.limits import ATOMIC_MAX
 
+pytestmark = pytest.mark.more
+
 
 def test_all_writes_are_one_command(fs: NokvFileSystem, sent: list[Op], tmp_path: Path) -> None:
     (tmp_path / "local" / "empty").mkdir(parents=True)

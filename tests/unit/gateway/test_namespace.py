@@ -20,6 +20,7 @@ from nokv.server.worker import expired_copies
 DATA = random.Random(0).randbytes(10_000)
 
 
+@pytest.mark.more
 @pytest.mark.seeds(1)
 @in_world
 async def test_listings_equal_those_of_a_sorted_list(s3, seed):

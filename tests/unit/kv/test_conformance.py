@@ -145,6 +145,7 @@ class Conformance(RuleBasedStateMachine):
         self.store.close()
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("name", "examples"), [("memory", 100), ("lmdb", 25)])
 def test_behaves_like_the_model(name: str, examples: int) -> None:

@@ -31,6 +31,8 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Counters, Position, encode
 
+pytestmark = pytest.mark.more
+
 SEED = 20_261_121
 
 

@@ -72,6 +72,7 @@ GET_LARGE = b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n"
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @LOOPS
 @pytest.mark.parametrize("last", [GET_LARGE, b"GET /large HTTP/1.0\r\n\r\n"])

@@ -63,6 +63,7 @@ def enforcing(server: S3Mock, lax: str) -> Callable[[Request], Answer | None]:
     return rule
 
 
+@pytest.mark.more(keep=3)
 @pytest.mark.parametrize(
     ("lax", "reads", "uploads"),
     [

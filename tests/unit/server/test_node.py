@@ -135,6 +135,7 @@ async def count_files(client: Caller1) -> int:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.more
 def test_one_node(make_nodes: Callable[..., Nodes]) -> None:
     nodes = make_nodes(1)
     nodes.start()
@@ -390,6 +391,7 @@ def test_a_directory_that_was_never_initialised_or_is_in_use_is_refused(
     assert nodes.stop() == {1: 0}
 
 
+@pytest.mark.more
 @pytest.mark.allow_logs("the worker ended")
 def test_a_worker_that_dies_is_started_again_and_children_die_with_their_parent(
     make_nodes: Callable[..., Nodes],

@@ -160,6 +160,7 @@ def test_a_node_with_a_wrong_certificate_does_not_start(
         load_tls(config(folder, stem, whose, ca), CLUSTER, 1)
 
 
+@pytest.mark.more
 def test_the_reason_is_all_that_such_a_node_says(folder: Path, tmp_path: Path) -> None:
     """Its worker is refused for the same, first mostly: that one ended is no news then."""
     init_first(tmp_path)

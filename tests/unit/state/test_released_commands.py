@@ -14,7 +14,7 @@ from nokv.wire.codec import decode_command, result_codec
 from nokv.wire.legacy_errors import error_fields
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
-PARTS = 4
+PARTS = 8
 
 
 def replicated(answer: bytes, state_format: int) -> object:
@@ -29,7 +29,8 @@ def need_same_fields(old: Result, new: Result) -> None:
         assert (old.fields or error_fields(old.message, old.hint)) == new.fields, old
 
 
-@pytest.mark.long(keep=len(RELEASED_FORMATS))
+@pytest.mark.more(keep=len(RELEASED_FORMATS))
+@pytest.mark.long(keep=2 * len(RELEASED_FORMATS))
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("released", RELEASED_FORMATS)
 def test_replay_has_equal_results_and_digests(released: int, part: int) -> None:

@@ -64,6 +64,7 @@ def check_against_no_sharing(seed: int, state_format: int) -> None:
     assert shard.kv.snapshot() == kv.snapshot()
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=3)
 @pytest.mark.seeds(2)
 @pytest.mark.parametrize("state_format", KNOWN_FORMATS)

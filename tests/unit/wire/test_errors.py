@@ -90,6 +90,7 @@ def test_an_unknown_remedy_leaves_the_hint() -> None:
     assert (error.remedy, error.hint) == (None, "do this")
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.parametrize("released", RELEASED_FORMATS)
 def test_released_clients_ignore_the_fields(released: int, tmp_path: Path) -> None:
     error = NotFound("{} is gone", "/a", hint=Remedy.RESTORE_ELSEWHERE)

@@ -39,6 +39,7 @@ def test_bytes_do_not_change(name: str) -> None:
     assert msgspec.msgpack.decode(golden, type=kind) == value
 
 
+@pytest.mark.more(keep=30)
 @pytest.mark.parametrize("name", KINDS)
 def test_an_independent_decoder_reads_the_same(name: str) -> None:
     kind = KINDS[name]
@@ -59,6 +60,7 @@ def _plain(value: Any) -> Any:
     return value
 
 
+@pytest.mark.more(keep=30)
 @pytest.mark.parametrize("name", KINDS)
 def test_strict_refuses_and_lenient_drops_a_further_field(name: str) -> None:
     kind = KINDS[name]

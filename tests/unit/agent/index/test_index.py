@@ -347,6 +347,7 @@ def test_lost_events_cost_a_walk(fs: Client, monkeypatch: pytest.MonkeyPatch) ->
     assert not old
 
 
+@pytest.mark.more
 def test_answers_beside_writers_show_one_state(address: str) -> None:
     """Two files are replaced together and one moves to and fro. No answer shows a state between."""
 
@@ -428,6 +429,7 @@ def test_infinity_is_a_number(fs: Client) -> None:
     assert "-inf..inf" in str(verbs.catalog("/d").rows)
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("cache")
 def test_a_cluster_that_is_down_is_no_slow_build(tmp_path: Path, monkeypatch) -> None:
     with served(tmp_path) as address:

@@ -20,6 +20,8 @@ from nokv.agent.index.queries import IGNORED_NAMED_MAX
 from nokv.client.sync import Client
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, UnknownField
 
+pytestmark = pytest.mark.more
+
 RUNS = {
     "1": {"status": "done", "lr": 0.1, "n": 1, "ok": True, "val loss": 3, "who": "a"},
     "2": {"status": "done", "lr": 0.01, "n": 2, "ok": False},

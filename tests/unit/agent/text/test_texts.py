@@ -18,6 +18,7 @@ def found(fs, data: bytes, pattern: str, **how) -> list[tuple[int, str]]:
     return [line for _, lines in Verbs(fs).grep(pattern, "/searched", **how).rows for line in lines]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("steps", [500, 300_000])
 def test_a_progress_bar_shows_its_newest_state(fs, steps):
     bar = "".join(f"\r\u2588 step {n} loss={n}." for n in range(steps + 1))

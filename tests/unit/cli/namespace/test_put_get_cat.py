@@ -25,6 +25,8 @@ from nokv.errors import (
 )
 from nokv.types.limits import UINT63_MAX
 
+pytestmark = pytest.mark.more
+
 
 def test_a_link_has_its_own_name(nokv: Callable[..., Done], tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")

@@ -24,6 +24,8 @@ from nokv.errors import (
 )
 from nokv.types.limits import SUM_BYTES
 
+pytestmark = pytest.mark.more
+
 URL = "s3://bucket/p"
 
 

@@ -76,6 +76,7 @@ async def revert(fs, top, _):
     await fs.revert("/a/x/small", generation)
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=6)
 @pytest.mark.parametrize(("top", "is_flat"), [("/a/x", False), ("/a", False), ("/a/x", True)])
 @pytest.mark.parametrize("way", [accept, accept_copies, rollback, merge, part, revert])

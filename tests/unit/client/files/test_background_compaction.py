@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
+import pytest
 from tests.unit.client.loopback import Cluster, client
 
 from nokv.client import AsyncClient
@@ -78,6 +79,7 @@ def test_appends_of_many_at_once() -> None:
     run(test)
 
 
+@pytest.mark.more
 def test_overwrites_all_over_a_file() -> None:
     async def test(_: Cluster, fs: AsyncClient) -> None:
         rng = random.Random(2)

@@ -174,6 +174,7 @@ def test_long_names(tmp_path: Path, name: str) -> None:
     assert [path.name for path in tmp_path.iterdir()] == [name]
 
 
+@pytest.mark.more
 def test_holes_stay_holes(tmp_path: Path) -> None:
     page, length = os.urandom(4096), 40 << 20
     data = bytearray(length)

@@ -40,6 +40,7 @@ async def publish(fs: AsyncClient, local: Path) -> None:
     await fs.rename(f"/d/{local.name}", "/f")
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=2)
 @pytest.mark.parametrize("store", [put, publish])
 @pytest.mark.parametrize("places", [PLACES, ()])

@@ -84,6 +84,7 @@ REPLACING = [
 LACKS = {"put": "", "get": "replace", "copy": "update"}
 
 
+@pytest.mark.more(keep=11)
 @pytest.mark.parametrize(
     ("way", "source", "target", "options", "state"),
     [(way, *case) for way in WAYS for case in REPLACING if LACKS[way] not in case[2]],

@@ -97,6 +97,7 @@ async def check(seed: int) -> int:
     return named
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("seed", range(10))
 def test_no_wrong_maker_is_named(seed: int) -> None:

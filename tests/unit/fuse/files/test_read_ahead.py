@@ -19,6 +19,8 @@ from nokv_fuse.files import memory
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.live.filesystem import LiveFilesystem
 
+pytestmark = pytest.mark.more
+
 MIB = 1 << 20
 Test = Callable[[Cluster, AsyncClient, LiveFilesystem], Awaitable[None]]
 

@@ -275,6 +275,7 @@ REPLACEMENTS += [tidy_and_publish, reuse_the_name_and_publish, publish_and_move_
 REPLACEMENTS += [move_the_file_and_publish]
 
 
+@pytest.mark.more(keep=6)
 @pytest.mark.long(keep=41)
 @pytest.mark.parametrize("change", REMOVALS + REPLACEMENTS)
 @pytest.mark.parametrize("make", [plain, cloned])

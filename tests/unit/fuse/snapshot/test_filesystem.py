@@ -273,6 +273,7 @@ def test_read_ahead_ends_when_a_file_is_idle(monkeypatch: pytest.MonkeyPatch) ->
     run(test)
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("per_directory", [1, 50, 10**6])
 def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:

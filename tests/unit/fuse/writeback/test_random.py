@@ -203,6 +203,7 @@ def run_seeds(seeds: range, steps: int = 150) -> None:
             asyncio.run(compare(seed, steps, patch))
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=3)
 @pytest.mark.parametrize("seed", range(8))
 def test_a_random_program(seed: int) -> None:

@@ -25,6 +25,8 @@ from nokv.objects.s3.settings import AwsSettings, proxy_for
 from nokv.objects.stores.s3 import S3Store
 from nokv.types.sources import ForeignObject, Source
 
+pytestmark = pytest.mark.more
+
 SSE = "x-amz-server-side-encryption"
 
 

@@ -16,7 +16,7 @@ from nokv.errors import InvalidArgument, ObjectStoreDenied, ObjectStoreError, Ob
 from nokv.objects.s3.settings import AwsSettings
 from nokv.objects.stores.open import open_s3
 
-pytestmark = pytest.mark.usefixtures("s3_client")
+pytestmark = [pytest.mark.more, pytest.mark.usefixtures("s3_client")]
 
 
 def use(endpoint: str, region: str = "") -> None:

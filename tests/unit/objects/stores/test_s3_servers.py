@@ -29,7 +29,7 @@ from nokv.objects.stores.open import open_s3
 from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import claim_volume
 
-pytestmark = pytest.mark.usefixtures("s3_client")
+pytestmark = [pytest.mark.more, pytest.mark.usefixtures("s3_client")]
 
 
 def on(

@@ -109,6 +109,7 @@ def layouts(draw: st.DrawFn) -> list[tuple[int, int, str, int]]:
     return found
 
 
+@pytest.mark.more
 @settings(max_examples=60)
 @given(layouts(), st.data())
 def test_any_range_of_any_layout_reads_as_the_model_says(

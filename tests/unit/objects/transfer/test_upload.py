@@ -39,6 +39,8 @@ from nokv.objects.transfer.upload_sources import SourceLike, in_thread, open_sou
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import ChunkMap, Extent, ObjectPart
 
+pytestmark = pytest.mark.more
+
 SESSION = 5
 PREFIX = f"blocks/{VOLUME}/0001-{SESSION:016x}/"
 

@@ -17,6 +17,8 @@ from tests.unit.replication.images.image_scripts import (
 
 from nokv_replication import Committed
 
+pytestmark = pytest.mark.more
+
 
 class TestMembers:
     def shortened(self) -> Script:

@@ -403,6 +403,7 @@ class TestCrashes:
         *("disk:" + name for name in ("close", "unlink", "preallocate")),
     )
 
+    @pytest.mark.more(keep=6)
     @pytest.mark.parametrize("power", [False, True])
     @pytest.mark.parametrize("point", POINTS)
     def test_a_crash_at_any_call_leaves_before_or_after(self, point: str, *, power: bool) -> None:

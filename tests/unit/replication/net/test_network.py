@@ -19,6 +19,8 @@ from nokv_replication.net import tcp
 from nokv_replication.net.connection import Connection
 from nokv_replication.net.tcp import TcpNetwork
 
+pytestmark = pytest.mark.more
+
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,8 @@ from nokv_replication import Committed, GroupConfig, MembershipRefused
 from nokv_replication.frames import ENTRIES_MAX_BYTES, Append, decode_frame
 from nokv_replication.storage.log import Log
 
+pytestmark = pytest.mark.more
+
 SMALL = msgspec.structs.replace(
     CONFIG, inflight_bytes=64 << 10, cache_bytes=32 << 10, batch_bytes=8 << 10
 )

@@ -148,6 +148,7 @@ class TestFlips:
         except LogDamaged as error:
             return None, error
 
+    @pytest.mark.more
     def test_every_byte(self) -> None:
         whole = self.disk()
         found = {"damaged": 0, "refused": 0, "shorter": 0, "equal": 0}

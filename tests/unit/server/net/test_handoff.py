@@ -135,6 +135,7 @@ def node_tls(folder: Path, secret: bool) -> NodeTls | None:
     return load_tls(TlsConfig(**files(folder, "node-1")._asdict()), CLUSTER, 1) if secret else None
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @uv
 @secret

@@ -390,6 +390,7 @@ def test_stopping_refuses_what_is_new_and_waits_for_what_is_open() -> None:
     run(test)
 
 
+@pytest.mark.more
 @pytest.mark.allow_logs("does not read its answers")
 def test_a_client_that_does_not_read_is_sent_away() -> None:
     async def test(server: RpcServer, echo: Echo, address: str) -> None:

@@ -99,6 +99,7 @@ async def _wait(client: Caller1, owner: int, lock: LockSet) -> asyncio.Task[obje
     return asyncio.ensure_future(client.read(WaitLocks(client.session, (wait,))))
 
 
+@pytest.mark.more
 def test_a_node_tells_when_a_wait_is_over(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, 1)
     nodes.start()

@@ -51,6 +51,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
     nodes.close()
 
 
+@pytest.mark.more
 @pytest.mark.cluster
 def test_no_leader_answers_early(nodes: Nodes) -> None:
     asyncio.run(rename_twice(nodes))

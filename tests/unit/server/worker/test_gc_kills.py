@@ -388,6 +388,7 @@ def test_the_story_makes_every_kind_of_call() -> None:
     assert len(NAMES) > 40
 
 
+@pytest.mark.more(keep=12)
 @pytest.mark.long(keep=67)
 @pytest.mark.parametrize("way", Way)
 @pytest.mark.parametrize("name", NAMES)

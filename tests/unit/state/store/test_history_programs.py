@@ -141,6 +141,7 @@ STEPS = st.sampled_from(
 )
 
 
+@pytest.mark.more
 @given(st.lists(STEPS, min_size=3, max_size=30))
 @settings(max_examples=60)
 def test_two_names_and_pins_in_all_positions(steps: list[Op | str]) -> None:

@@ -125,6 +125,7 @@ def test_a_top_is_a_directory_of_the_path(shard: Shard) -> None:
         stat(shard, confined("a/f/..", 2))
 
 
+@pytest.mark.more
 def test_a_confined_address_is_the_same_file_or_refused() -> None:
     """Random trees with links to links, up and down: confinement only ever refuses."""
     random, stayed, left = Random(7), 0, 0

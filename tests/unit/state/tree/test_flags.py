@@ -254,6 +254,7 @@ def change(shard, rng, name):
         shard.taken += [name] * (step == 6)
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=3)
 @pytest.mark.parametrize("seed", range(12))
 def test_the_index_finds_what_a_walk_finds(seed, monkeypatch):

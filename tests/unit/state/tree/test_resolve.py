@@ -158,6 +158,7 @@ def dig(shard: Shard, name: bytes, depth: int) -> list[int]:
     return list(range(first, first + depth))
 
 
+@pytest.mark.more
 def test_a_tree_deeper_than_the_limit_is_refused_with_a_type() -> None:
     shard = Shard()
     half = DEPTH_MAX // 2 + 1

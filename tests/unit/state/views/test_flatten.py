@@ -38,6 +38,8 @@ from nokv.types.views import (
     SnapshotReply,
 )
 
+pytestmark = pytest.mark.more
+
 Seen = list[object]
 
 

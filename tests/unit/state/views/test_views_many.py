@@ -61,6 +61,7 @@ def ending(times: int) -> dict[str, tuple[int, int]]:
     return found
 
 
+@pytest.mark.more
 def test_the_end_of_many_views_costs_what_each_of_them_does() -> None:
     few, many = ending(5), ending(7)  # four times the views, two levels deeper
     for what in few:

@@ -66,6 +66,7 @@ def test_usual_lines_mean_what_they_mean_to_git(tmp_path: Path, monkeypatch) -> 
             assert ignored(Patterns([], stored)) == expected, line
 
 
+@pytest.mark.more
 @needs_git
 @pytest.mark.long(keep=1)
 @pytest.mark.seeds(10)

@@ -17,6 +17,8 @@ from nokv.errors import Forbidden, MergeConflict, NokvError, PredicateFailed
 from nokv.types.commands import Command
 from nokv.types.values import Caller
 
+pytestmark = pytest.mark.more
+
 BASE = "mkdir d; mkdir e; mkdir gone; put gone/x 1; put d/a 1; put d/b 1"
 THEIRS = "put d/a 2; put d/new 2; rm gone; mv e d/e"
 

@@ -43,6 +43,7 @@ CLEAN = {
 }
 
 
+@pytest.mark.more(keep=10)
 @pytest.mark.parametrize("is_mirrored", [False, True])
 @pytest.mark.parametrize("name", CLEAN)
 @in_scene
@@ -91,6 +92,7 @@ CLASHES = {
 }
 
 
+@pytest.mark.more(keep=9)
 @pytest.mark.parametrize("winner", ["ours", "theirs"])
 @pytest.mark.parametrize("name", CLASHES)
 @in_scene

@@ -33,6 +33,7 @@ async def trees(scene: Scene) -> list[object]:
     return [shown(await Copier(scene.fs).copy(top)) for top in (REPO, COPY)]
 
 
+@pytest.mark.more(keep=1)
 @pytest.mark.long(keep=3)
 @pytest.mark.parametrize("order", range(30))
 @in_scene
