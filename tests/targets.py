@@ -31,6 +31,7 @@ MARKERS = {
 
 With `keep=N`, N evenly spaced cases of the test remain, the first one among them; with
 `keep=True`, all remain. That is for planted bugs whose test also checks the product without them.
+If a test has several of these markers, a case remains only if each of them keeps it.
 """
 
 TARGETS = ("test", *dict.fromkeys(MARKERS.values()))
