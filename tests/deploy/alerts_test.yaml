@@ -34,7 +34,64 @@ tests:
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 10m
-        exp_samples: [{labels: '{alertname="NoKVTargetDown"}', value: 1}]
+        exp_samples:
+          - {labels: '{alertname="NoKVTargetDown"}', value: 1}
+          - {labels: '{alertname="NoKVNoLeader"}', value: 1}
+
+  - name: outages beside a healthy cluster
+    interval: 1m
+    input_series:
+      - {series: 'up{job="nokv", instance="a"}', values: 1x20}
+      - {series: 'nokv_raft_leader{job="nokv", instance="a"}', values: 1x20}
+      - {series: 'nokv_raft_leader{job="nokv", instance="b", shard="1"}', values: 1x4 stale}
+      - {series: 'up{job="nokv-pods", instance="m"}', values: 1x20}
+      - {series: 'nokv_raft_leader{job="nokv-pods", instance="a"}', values: 1x4 stale}
+      - {series: 'up{job="nokv-unseen", instance="a"}', values: 0x20}
+      - {series: 'up{job="nokv-mounts", instance="m"}', values: 1x4 0x15}
+      - {series: 'nokv_mount_open_files{job="nokv-mounts", instance="m"}', values: 1x4 stale}
+    promql_expr_test:
+      - expr: count by (job, shard) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="nokv", shard="1"}', value: 1}
+          - {labels: '{job="nokv-pods"}', value: 1}
+          - {labels: '{job="nokv-unseen"}', value: 1}
+
+  - name: faults outlast their targets, unless those return without them
+    interval: 1m
+    input_series:
+      - {series: 'up{job="nokv", instance="a"}', values: 1x40 0x29}
+      - {series: 'nokv_disk_free_bytes{job="nokv", instance="a"}', values: 4e8x40 stale}
+      - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 1x40 stale}
+      - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 1x40 stale}
+      - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 90x40 stale}
+      - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 1x40 stale}
+      - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x40 stale}
+      - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -180000x40 stale}
+      - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 2e6x40 stale}
+      - {series: 'nokv_csi_mount_up{job="nokv", instance="a", volume="v"}', values: 1x40 stale}
+      - {series: 'nokv_mount_write_back_failed{job="nokv", instance="pod"}', values: 1x40 stale}
+      - {series: 'nokv_mount_errors_total{job="nokv", instance="m", errno="EIO"}', values: _x65 1 stale}
+      - {series: 'up{job="nokv", instance="back"}', values: 1x40 0x9 1x19}
+      - {series: 'nokv_mount_write_back_failed{job="nokv", instance="back"}', values: 1x40 stale}
+      - {series: 'nokv_csi_mount_up{job="nokv", instance="back", volume="w"}', values: 0x40 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="NoKVTargetDown"}', value: 1}
+          - {labels: '{alertname="NoKVNoLeader"}', value: 1}
+          - {labels: '{alertname="NoKVDiskLow"}', value: 1}
+          - {labels: '{alertname="NoKVDiskFull"}', value: 1}
+          - {labels: '{alertname="NoKVBucketFailing"}', value: 1}
+          - {labels: '{alertname="NoKVBackupBehind"}', value: 1}
+          - {labels: '{alertname="NoKVBackupFailing"}', value: 1}
+          - {labels: '{alertname="NoKVCollectionHeld"}', value: 1}
+          - {labels: '{alertname="NoKVBackupOld"}', value: 1}
+          - {labels: '{alertname="NoKVCertificateExpires"}', value: 1}
+          - {labels: '{alertname="NoKVMountErrors"}', value: 1}
+          - {labels: '{alertname="NoKVMountLostChanges"}', value: 1}
+          - {labels: '{alertname="NoKVVolumeDown"}', value: 1}
 
   - name: every fault at once
     interval: 1m
@@ -45,6 +102,7 @@ tests:
       - {series: 'nokv_raft_leader{job="nokv", instance="a", shard="1"}', values: 0x90}
       - {series: 'nokv_shard_ready{job="nokv", instance="a", shard="1"}', values: 0x90}
       - {series: 'nokv_raft_peer_lag_entries{job="nokv", instance="a", peer="3"}', values: 0+500x90}
+      - {series: 'nokv_raft_peer_connected{job="nokv", instance="a", peer="3"}', values: 0x90}
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a"}', values: 4e8x90}
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a", shard="1"}', values: 4e8x90}
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 1x90}
@@ -69,6 +127,7 @@ tests:
           - {labels: '{alertname="NoKVTargetDown"}', value: 1}
           - {labels: '{alertname="NoKVNoLeader"}', value: 1}
           - {labels: '{alertname="NoKVNodeNotReady"}', value: 1}
+          - {labels: '{alertname="NoKVNodeMissing"}', value: 1}
           - {labels: '{alertname="NoKVNodeLags"}', value: 1}
           - {labels: '{alertname="NoKVDiskLow"}', value: 1}
           - {labels: '{alertname="NoKVDiskFull"}', value: 1}

@@ -1,4 +1,5 @@
 # Alerts for Prometheus. Scrape the nodes and mounts of a cluster in one job with `nokv` in its name.
+# A target that stops takes its series with it. So rules use its last value until it answers again.
 groups:
   - name: nokv
     rules:
@@ -10,12 +11,30 @@ groups:
           summary: Prometheus gets no metrics from {{ or $labels.instance "NoKV" }}.
           runbook_url: docs/guides/operations/alerts.md#nokvtargetdown
 
+      # A pod that is gone is not a target any more, so only the leader misses it.
+      - alert: NoKVNodeMissing
+        expr: >-
+          min by (job, peer) (nokv_raft_peer_connected{job=~".*nokv.*", shard=""}
+          and on (job, instance, shard) nokv_raft_leader{job=~".*nokv.*"} == 1) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader of {{ $labels.job }} cannot reach node {{ $labels.peer }}.
+          runbook_url: docs/guides/operations/alerts.md#nokvtargetdown
+
+      # No node that was seen today leads; or a whole job is down, unless it has only mounts; or no
+      # job has a node.
       - alert: NoKVNoLeader
-        expr: max by (job, shard) (nokv_raft_leader{job=~".*nokv.*"}) == 0
+        expr: >-
+          max by (job, shard) (nokv_raft_leader{job=~".*nokv.*"}
+          or 0 * last_over_time(nokv_raft_leader{job=~".*nokv.*"}[1d])) == 0
+          or (max by (job) (up{job=~".*nokv.*"}) == 0
+          unless on (job) last_over_time(nokv_mount_open_files{job=~".*nokv.*"}[1d]))
+          or on () absent(nokv_raft_leader{job=~".*nokv.*"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Shard {{ or $labels.shard "0" }} of {{ $labels.job }} has no leader.
+          summary: Shard {{ or $labels.shard "0" }} of {{ or $labels.job "NoKV" }} has no leader.
           runbook_url: docs/guides/operations/alerts.md#nokvnoleader
 
       - alert: NoKVNodeNotReady
@@ -35,7 +54,10 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvnodelags
 
       - alert: NoKVDiskLow
-        expr: nokv_disk_free_bytes{job=~".*nokv.*", shard=""} < 2 * 2^30
+        expr: >-
+          (nokv_disk_free_bytes{job=~".*nokv.*", shard=""}
+          or last_over_time(nokv_disk_free_bytes{job=~".*nokv.*", shard=""}[1h])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) < 2 * 2^30
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -43,7 +65,10 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvdisklow
 
       - alert: NoKVDiskFull
-        expr: max by (job, instance) (nokv_disk_low{job=~".*nokv.*"}) == 1
+        expr: >-
+          max by (job, instance) (nokv_disk_low{job=~".*nokv.*"}
+          or last_over_time(nokv_disk_low{job=~".*nokv.*"}[1h])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -51,7 +76,10 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvdisklow
 
       - alert: NoKVBucketFailing
-        expr: max by (job, instance) (nokv_bucket_failing{job=~".*nokv.*"}) == 1
+        expr: >-
+          max by (job, instance) (nokv_bucket_failing{job=~".*nokv.*"}
+          or last_over_time(nokv_bucket_failing{job=~".*nokv.*"}[1h])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -59,7 +87,9 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvbucketfailing
 
       - alert: NoKVBackupBehind
-        expr: max by (job) (nokv_backup_lag_seconds{job=~".*nokv.*"}) > 60
+        expr: >-
+          (max by (job) (nokv_backup_lag_seconds{job=~".*nokv.*"})
+          or max by (job) (last_over_time(nokv_backup_lag_seconds{job=~".*nokv.*"}[1h]))) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -67,14 +97,18 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvbackupbehind
 
       - alert: NoKVBackupFailing
-        expr: max by (job) (nokv_backup_failing{job=~".*nokv.*"}) > 0
+        expr: >-
+          (max by (job) (nokv_backup_failing{job=~".*nokv.*"})
+          or max by (job) (last_over_time(nokv_backup_failing{job=~".*nokv.*"}[1h]))) > 0
         labels: {severity: warning}
         annotations:
           summary: "The continuous backup of {{ $labels.job }} is damaged, or cannot be pruned."
           runbook_url: docs/guides/operations/alerts.md#nokvbackupfailing
 
       - alert: NoKVCollectionHeld
-        expr: max by (job) (nokv_backup_copies{job=~".*nokv.*"}) > 0
+        expr: >-
+          (max by (job) (nokv_backup_copies{job=~".*nokv.*"})
+          or max by (job) (last_over_time(nokv_backup_copies{job=~".*nokv.*"}[1h]))) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -82,7 +116,9 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvcollectionheld
 
       - alert: NoKVBackupOld
-        expr: time() - max by (job) (nokv_backup_last_seconds{job=~".*nokv.*"}) > 2 * 86400
+        expr: >-
+          time() - (max by (job) (nokv_backup_last_seconds{job=~".*nokv.*"})
+          or max by (job) (last_over_time(nokv_backup_last_seconds{job=~".*nokv.*"}[3d]))) > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -90,7 +126,10 @@ groups:
           runbook_url: docs/guides/operations/alerts.md#nokvbackupold
 
       - alert: NoKVCertificateExpires
-        expr: nokv_tls_expires_seconds{job=~".*nokv.*", shard=""} - time() < 30 * 86400
+        expr: >-
+          (nokv_tls_expires_seconds{job=~".*nokv.*", shard=""}
+          or last_over_time(nokv_tls_expires_seconds{job=~".*nokv.*", shard=""}[1d])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: The certificate of {{ $labels.instance }} is valid for less than 30 days.
@@ -100,7 +139,7 @@ groups:
       - alert: NoKVMountErrors
         expr: >-
           increase(nokv_mount_errors_total{job=~".*nokv.*", errno="EIO"}[15m]) > 0
-          or (nokv_mount_errors_total{job=~".*nokv.*", errno="EIO"}
+          or (last_over_time(nokv_mount_errors_total{job=~".*nokv.*", errno="EIO"}[15m])
           unless last_over_time(nokv_mount_errors_total{job=~".*nokv.*", errno="EIO"}[1h] offset 15m))
         labels: {severity: warning}
         annotations:
@@ -125,15 +164,22 @@ groups:
 
       - alert: NoKVMountLostChanges
         expr: >-
-          nokv_mount_write_back_failed{job=~".*nokv.*"} == 1
-          or time() - (nokv_csi_incomplete_time_seconds{job=~".*nokv.*"} > 0) < 3600
+          (nokv_mount_write_back_failed{job=~".*nokv.*"}
+          or last_over_time(nokv_mount_write_back_failed{job=~".*nokv.*"}[1d])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) == 1
+          or time() - (last_over_time(nokv_csi_incomplete_time_seconds{job=~".*nokv.*"}[1h]) > 0) < 3600
         labels: {severity: critical}
         annotations:
           summary: Write-back lost changes of {{ or $labels.volume "the mount" }} at {{ $labels.instance }}.
           runbook_url: docs/guides/operations/alerts.md#nokvmountlostchanges
 
       - alert: NoKVVolumeDown
-        expr: nokv_csi_mount_up{job=~".*nokv.*"} == 0
+        expr: >-
+          (nokv_csi_mount_up{job=~".*nokv.*"}
+          or last_over_time(nokv_csi_mount_up{job=~".*nokv.*"}[1h])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) == 0
+          or last_over_time(nokv_csi_mount_up{job=~".*nokv.*"}[1h])
+          and on (job, instance) up{job=~".*nokv.*"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
