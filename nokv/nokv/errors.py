@@ -80,6 +80,8 @@ class NokvError(OSError):
     """The predicate that does not hold, from 0 on."""
     shard: int | None = None
     """The shard that did not answer, unless that is shard 0."""
+    may_pass = False
+    """The cause may end without a correction, such as a disk that is not mounted yet."""
 
     def __init__(self, message: str = "", *values: object, hint: str = "") -> None:
         """Format `message` with the values. An empty message means the default text.
@@ -131,6 +133,11 @@ class NokvError(OSError):
         other.args = self.errno, other.message
         other.hint, other.own_hint = hint or self.hint, hint or self.own_hint
         return other
+
+    def passing(self, *, when: bool = True) -> Self:
+        """Set `may_pass`, so that a service exits with a code that restarts it. Return self."""
+        self.may_pass = when
+        return self
 
     @classmethod
     def _describe(cls) -> str:

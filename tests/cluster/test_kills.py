@@ -158,7 +158,7 @@ def test_a_wiped_node_is_refused(rough_cluster: LocalCluster) -> None:
     identity = read_identity(data_dir)
     data_dir.rename(kept)
     rough_cluster.start_node(node)
-    assert rough_cluster.wait_exit(node) == 2
+    assert rough_cluster.wait_exit(node) == 1  # its disk may only be late
     assert "not an initialised data directory" in folder.log_tail(node)
 
     joining = folder.path / "join.json"

@@ -36,6 +36,7 @@ def add_console(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_tls(parser)
     set_command(parser, _run)
+    parser.set_defaults(is_service=True)
 
 
 def _run(options: argparse.Namespace) -> int:

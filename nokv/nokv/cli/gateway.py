@@ -53,6 +53,7 @@ def add_gateway(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_tls(serve)
     set_command(serve, _serve)
+    serve.set_defaults(is_service=True)
     keys = add_action(actions, "credentials", "print the S3 keys of your access token, for eval")
     keys.add_argument(
         "--endpoint", metavar="URL", default=f"http://{LISTEN}",

@@ -310,6 +310,8 @@ def _perform(options: argparse.Namespace) -> int:
         if isinstance(error, WrongCluster) and "cluster_id" in options:
             error.hint = "--cluster or NOKV_CLUSTER names another cluster than that of the mount"
         complain(error)
+        if error.may_pass and "is_service" in options:  # systemd gives up after EXIT_USAGE
+            return EXIT_FAILED
         return EXIT_USAGE if error.code in USAGE_CODES else EXIT_FAILED
     except (BrokenPipeError, KeyboardInterrupt):
         raise

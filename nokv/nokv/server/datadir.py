@@ -174,7 +174,7 @@ def read_identity(data_dir: Path) -> NodeFile:
         raise DataDirectoryError(
             message,
             hint="run nokv init for a new node; to replace a wiped one, see nokv member --help",
-        ) from None
+        ).passing() from None
     except OSError as error:
         _failed(path, error)
     try:
@@ -210,7 +210,7 @@ def lock(data_dir: Path, wait_s: float = 0.0) -> int:
             owner = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(fd)
             message = f"{data_dir} is in use by process {owner}"
-            raise DataDirectoryError(message, hint="stop that node first") from None
+            raise DataDirectoryError(message, hint="stop that node first").passing() from None
         break
     try:
         os.ftruncate(fd, 0)
@@ -244,7 +244,7 @@ def create(
     try:
         initialise(OsDisk(path), group, replication_identity(identity, shard), rng, founders)
     except DiskFailed as error:
-        raise DataDirectoryError(f"{path}: {error}") from error
+        raise DataDirectoryError(f"{path}: {error}").passing() from error
     if not shard and not replication_identity(identity).joining:
         write_durably(data_dir / NEW_VOLUME_FILE, b"")
     data = msgspec.json.format(msgspec.json.encode(identity), indent=2)
@@ -330,4 +330,5 @@ def _failed(path: Path, error: OSError) -> NoReturn:
     hint = ""
     if isinstance(error, PermissionError) and path.name in {IDENTITY_FILE, LOCK_FILE}:
         hint = giving_hint(path.parent)
-    raise DataDirectoryError(f"{path}: {error.strerror}", hint=hint) from error
+    failed = DataDirectoryError(f"{path}: {error.strerror}", hint=hint)
+    raise failed.passing(when=not isinstance(error, PermissionError)) from error

@@ -24,6 +24,7 @@ def serve(
     """Run the node of `config_path` until SIGTERM or a failure, and return the exit code.
 
     - 0: the node was stopped by a signal.
+    - 1: the node cannot start yet, for example without its address; start it again.
     - 2: the configuration or the data directory was rejected.
     - 70: the node could not guarantee its state and stopped itself; start it again.
 

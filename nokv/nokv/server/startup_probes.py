@@ -7,9 +7,9 @@ import logging
 import threading
 from http import HTTPStatus
 
-from nokv.errors import ConfigError
 from nokv.monitoring.http import TEXT, Answer, HttpServer
 from nokv.server.config import HttpConfig
+from nokv.wire.address import cannot_listen
 
 log = logging.getLogger("nokv.start")
 
@@ -35,8 +35,7 @@ class Waiting:
             loop.run_until_complete(server.start())
         except OSError as error:
             loop.close()
-            message = f"cannot listen: {error.strerror or error}"
-            raise ConfigError(message, hint="is the port taken? see http.listen") from error
+            raise cannot_listen(error, "http.listen") from error
         threading.Thread(target=loop.run_forever, name="probes", daemon=True).start()
 
     def because(self, reason: str) -> None:

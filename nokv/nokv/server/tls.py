@@ -18,6 +18,7 @@ from nokv.wire.tls import (
     TlsFiles,
     chain_expires_s,
     client_context,
+    is_untimely,
     reason_of,
     server_context,
     server_name,
@@ -100,7 +101,10 @@ def checked_contexts(config: TlsConfig) -> tuple[ssl.SSLContext, ssl.SSLContext,
         return server, client, shake_hands(server, client)
     except ssl.SSLError as error:
         message = f"{files.cert} would not be accepted with {files.ca}: {reason_of(error)}"
-        raise ConfigError(message, hint="make another: nokv certs node") from None
+        hint = "make another: nokv certs node"
+        if is_untimely(error):
+            raise ConfigError(message, hint=f"check the clock, or {hint}").passing() from None
+        raise ConfigError(message, hint=hint) from None
 
 
 def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:

@@ -121,6 +121,7 @@ async def serve(
         config.load()
     except OSError as error:
         message = f"the certificate or its key cannot be used: {error}"
-        raise ConfigError(message, hint="give PEM files that belong together") from None
+        failed = ConfigError(message, hint="give PEM files that belong together")
+        raise failed.passing(when=isinstance(error, FileNotFoundError)) from None
     free_regularly()
     await uvicorn.Server(config).serve(sockets=[address.listen])

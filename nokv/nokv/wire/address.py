@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 
-from nokv.errors import InvalidArgument
+from nokv.errors import ConfigError, InvalidArgument
 
 
 def parse_address(text: str) -> tuple[str, int]:
@@ -33,6 +34,17 @@ def parse_address(text: str) -> tuple[str, int]:
 def format_address(host: str, port: int) -> str:
     """Return the address as text, in the form that `parse_address` accepts."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def cannot_listen(error: OSError, setting: str) -> ConfigError:
+    """Return the error for the address in a setting. Addresses and names can arrive after boot."""
+    hint = "does this machine have the address yet?"
+    if error.errno == errno.EADDRINUSE:
+        hint = "is the port taken?"
+    elif error.errno == errno.EACCES:
+        hint = "ports below 1024 need privileges;"
+    failed = ConfigError(f"cannot listen: {error.strerror or error}", hint=f"{hint} see {setting}")
+    return failed.passing(when=error.errno != errno.EACCES)
 
 
 def is_loopback(host: str) -> bool:

@@ -103,7 +103,8 @@ def _read(path: str) -> str:
             data = file.read(_FILE_BYTES_MAX)
     except OSError as error:
         message = f"cannot read the file of {TOKEN_FILE_ENV}: {error.strerror}"
-        raise ConfigError(message, hint="check its path, owner and mode") from None
+        failed = ConfigError(message, hint="check its path, owner and mode")
+        raise failed.passing(when=isinstance(error, FileNotFoundError)) from None
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_wide else "utf-8", "replace")
 

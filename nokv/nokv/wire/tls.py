@@ -94,10 +94,16 @@ def client_expires_s(files: TlsFiles) -> float:
     try:
         return chain_expires_s(shake_hands(server, trusting, of_client=True), files.cert)
     except ssl.SSLError as error:  # the nodes decide about everything else
-        if getattr(error, "verify_code", 0) in _NOT_NOW:
+        if is_untimely(error):
             message = f"{files.cert}: {reason_of(error)}"
-            raise ConfigError(message, hint="make another: nokv certs client") from None
+            hint = "check the clock, or make another: nokv certs client"
+            raise ConfigError(message, hint=hint).passing() from None
         return math.inf
+
+
+def is_untimely(error: ssl.SSLError) -> bool:
+    """Return whether a certificate was refused for its dates, so that the clock may be wrong."""
+    return getattr(error, "verify_code", 0) in _NOT_NOW
 
 
 def chain_expires_s(certificate: Mapping[str, Any], *paths: str) -> float:
@@ -150,7 +156,8 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
             hint = "check the path; nokv certs creates these files"
             if isinstance(error, PermissionError):
                 hint = f"let uid {os.geteuid()} read it, for example with chown"
-            raise ConfigError(f"{path}: {error.strerror}", hint=hint) from None
+            failed = ConfigError(f"{path}: {error.strerror}", hint=hint)
+            raise failed.passing(when=isinstance(error, FileNotFoundError)) from None
     try:
         context.load_verify_locations(files.ca)
     except ssl.SSLError as error:

@@ -374,7 +374,7 @@ def test_a_directory_that_was_never_initialised_or_is_in_use_is_refused(
         timeout=DEADLINE_S,
         check=False,
     )
-    assert second.returncode == 2
+    assert second.returncode == 1
     assert "in use by process" in second.stderr
     (nodes.folder / "node9.toml").write_text(
         'data_dir = "none"\n[peer]\nlisten = "127.0.0.1:1"\n[rpc]\nlisten = "127.0.0.1:2"\n'

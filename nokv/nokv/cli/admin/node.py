@@ -162,7 +162,7 @@ def add_serve(parser: argparse.ArgumentParser) -> None:
     _add_config(parser)
     _add_settings(parser)
     parser.add_argument("--lifeline", type=int, default=-1, help=argparse.SUPPRESS)
-    parser.set_defaults(run=_serve)
+    parser.set_defaults(run=_serve, is_service=True)
 
 
 def _serve(options: argparse.Namespace) -> int:
@@ -203,7 +203,7 @@ def add_start(parser: argparse.ArgumentParser) -> None:
         " bucket:latest for the continuous one",
     )
     add_restore_options(parser)
-    parser.set_defaults(run=_start)
+    parser.set_defaults(run=_start, is_service=True)
 
 
 def _start(options: argparse.Namespace) -> int:

@@ -44,6 +44,7 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
     add_tls(parser, "with --listen: ")
     add_at(parser)
     set_command(parser, _run)
+    parser.set_defaults(is_service=True)
     groups = parser.add_subparsers(title="for --listen", metavar="[token]")
     token = add_action(groups, "token", "create, list and delete MCP keys for --listen")
     actions = token.add_subparsers(title="actions", metavar="ACTION", required=True)

@@ -19,7 +19,7 @@ import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
-from nokv.errors import ConfigError, DataDirectoryError, NokvError
+from nokv.errors import DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
 from nokv.server import checkpoint_channel, logs
@@ -28,6 +28,7 @@ from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.http_pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
 from nokv.state.machine import Incompatible
+from nokv.wire.address import cannot_listen
 from nokv_replication import Fatal
 from nokv_replication.driver import EXIT_FATAL
 
@@ -104,21 +105,21 @@ def _not_started(spec: ProcessSpec, error: Exception) -> int:
     if not isinstance(error, NokvError) and os.strerror(errno.EACCES) in str(error):  # also LMDB's
         error = DataDirectoryError(str(error), hint=giving_hint(Path(spec.config.data_dir)))
     log.critical("%s does not start: %s", what, error)
-    is_refused = isinstance(error, NokvError | Incompatible)
+    may_pass = isinstance(error, NokvError) and error.may_pass
+    is_refused = isinstance(error, NokvError | Incompatible) and not may_pass
     if spec.shard:
         state = "stays down until the node is restarted" if is_refused else "cannot start"
         with suppress(OSError):
             _refusal_path(spec).write_text(f"its process {state}: {error}", "utf-8", "replace")
-    return EXIT_REFUSED if is_refused else EXIT_FATAL
+    return EXIT_REFUSED if is_refused else 1 if may_pass else EXIT_FATAL
 
 
 async def _listen(shard: Shard, http: HttpServer) -> None:
-    """Start the replica and the HTTP server. Raises ConfigError if an address is in use."""
+    """Start the replica and the HTTP server. Raises ConfigError if it cannot listen."""
     try:
         fields = {"rpc": await shard.start(), "http": await http.start(), "pid": os.getpid()}
     except OSError as error:
-        message = f"cannot listen: {error.strerror or error}"
-        raise ConfigError(message, hint="is the port taken? see peer, rpc and http") from error
+        raise cannot_listen(error, "peer, rpc and http") from error
     log.info("node serves", extra={"fields": fields})
 
 

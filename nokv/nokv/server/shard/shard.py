@@ -150,7 +150,6 @@ class Shard:
         self.number: Final = shard
         self.home: Final = home(data_dir, shard)
         self.identity: Final = read_identity(self.home)
-        # The supervisor does not start a further shard again after it refused to start.
         self._lock_fd = lock(self.home, LOCK_WAIT_S if shard else 0.0)
         self._handoff: HandoffReceiver | None = None
         self._loop = asyncio.get_running_loop()
@@ -163,7 +162,7 @@ class Shard:
         try:
             self.kv: Final = LmdbKV(state_path(data_dir, shard))
         except StoreBusy as error:
-            raise DataDirectoryError(f"{data_dir} is in use: {error}") from error
+            raise DataDirectoryError(f"{data_dir} is in use: {error}").passing() from error
         self.port: Final = MachinePort(StateMachine(self.kv, self._keep_alive), self.kv)
         self._disk = OsDisk(log_path(data_dir, shard))
         peers = {node: member.peer for node, member in configured.items()}
