@@ -57,7 +57,7 @@ class Settings(NamedTuple):
     noexec: bool = False
     """Refuse to run programs that are in the mount."""
     metrics: str = ""
-    """A loopback address to serve metrics at."""
+    """The address to serve metrics at."""
     binding: str = DIRECT
     """The binding to the kernel, `direct` or `pyfuse3`."""
     cache_metadata: bool = False

@@ -59,6 +59,10 @@ WRITTEN: Final = "#write-back="
 """Follows the source of a write-back mount, before view:inode of its root. The mount table has it
 even after the mount's process has died."""
 
+RECORDS: Final = "nokv-mounts"
+"""A folder in /run or /run/user/UID. A mount from fstab must show the source of its line, or
+systemd ignores `_netdev`. So its full source is in a file here, named after its device."""
+
 NOT_SHARED: Final = "other users do not see the mount: add user_allow_other to /etc/fuse.conf"
 
 MS_RDONLY: Final = 1
@@ -80,6 +84,8 @@ class Mounted(NamedTuple):
     is_read_only: bool = False
     written: tuple[int, int] | None = None
     """View and inode of the root of a write-back mount."""
+    alias: str = ""
+    """The source in the kernel's table, if `source` is from RECORDS."""
 
 
 def find_mount(directory: str) -> Mounted | None:
@@ -93,8 +99,14 @@ def mount_table() -> dict[str, Mounted]:
     with open("/proc/self/mountinfo", "rb") as file:
         for line in file:
             _, _, device, _, point, flags, *rest = line.rstrip(b"\n").split(b" ")
-            kind, source = rest[rest.index(b"-") + 1 :][:2]
-            name = os.fsdecode(_unescape(source))
+            kind, source, options = rest[rest.index(b"-") + 1 :][:3]
+            name, alias = os.fsdecode(_unescape(source)), ""
+            if kind == FILESYSTEM.encode() and (owner := re.search(rb"user_id=(\d+)", options)):
+                with suppress(OSError):
+                    record = (_records(int(owner[1])) / device.decode()).read_bytes()
+                    shown, _, full = os.fsdecode(record).partition("\0")
+                    if shown == name:  # otherwise it is from an earlier mount with this device
+                        name, alias = full, shown
             root = re.search(rf"{WRITTEN}([0-9]+):([0-9]+)\Z", name)
             found[os.fsdecode(_unescape(point))] = Mounted(
                 device.decode(),
@@ -102,8 +114,29 @@ def mount_table() -> dict[str, Mounted]:
                 name[: root.start()] if root else name,
                 is_read_only=b"ro" in flags.split(b","),
                 written=(int(root[1]), int(root[2])) if root else None,
+                alias=alias,
             )
     return found
+
+
+def _records(uid: int) -> Path:
+    return Path(f"/run/user/{uid}" if uid else "/run", RECORDS)
+
+
+def can_record() -> bool:
+    """Create this user's folder RECORDS. Return whether it is writable."""
+    folder = _records(os.geteuid())
+    with suppress(OSError):
+        folder.mkdir()
+        folder.chmod(0o755)
+    return os.access(folder, os.W_OK)
+
+
+def record_source(directory: str, alias: str, source: str) -> None:
+    """Let `mount_table` return `source` for a new mount that has `alias` in the kernel's table."""
+    path = _records(os.geteuid()) / device_of(directory)
+    path.write_bytes(os.fsencode(f"{alias}\0{source}"))
+    path.chmod(0o644)
 
 
 def find_holder(device: str) -> int | None:
@@ -296,7 +329,12 @@ def _open_device() -> int:
 def _no_device() -> ConfigError:
     message = f"{DEVICE} does not exist, so this machine cannot mount"
     hint = "load the kernel module: modprobe fuse; start a container with --device /dev/fuse"
-    return ConfigError(message, hint=hint)
+    return ConfigError(message, hint=hint).passing(when=is_service())
+
+
+def is_service() -> bool:
+    """Return whether systemd waits for this process, so that the boot may not have ended."""
+    return "NOTIFY_SOCKET" in os.environ
 
 
 def mount_directly(source: str, directory: str, more: list[str], flags: int = 0) -> int:

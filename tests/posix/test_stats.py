@@ -26,7 +26,7 @@ def test_figures_of_a_mount(namespace: Namespace, check_log: Callable[..., None]
     address = f"127.0.0.1:{port}"
     with socket.create_server(("127.0.0.1", port)):
         taken = namespace.run(*NOKV, "mount", "--metrics", address, str(namespace.directory))
-        assert (taken.returncode, "cannot serve metrics" in taken.stderr) == (2, True)
+        assert (taken.returncode, "--metrics" in taken.stderr) == (1, True)
         assert namespace.shell("! findmnt $M") == ""
     namespace.mount("--metrics", address)
     namespace.shell("seq 20000 > $M/f; cat $M/f > /dev/null; ! cat $M/absent 2> /dev/null")

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import logging
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from nokv.client import AsyncClient
 from nokv.client.inner import Connecting, Core, Options, components
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
-from nokv.errors import ConfigError
 from nokv.monitoring.http import Answer, HttpServer
-from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, device_of
+from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, can_record, device_of, record_source
+from nokv.wire.address import cannot_listen
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.cluster import Requests
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from nokv_fuse.bindings.pyfuse import Pyfuse
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+LISTEN_PAUSE_S: Final = 0.5
 NOT_OPEN: Final = "some users may not read this snapshot, so each open asks the cluster"
 
 
@@ -53,6 +56,7 @@ async def run(
     ready: Callable[[list[str]], None],
     how: Settings,
     channel: KeeperChannel | None = None,
+    alias: str = "",
 ) -> bool:
     """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT.
 
@@ -65,6 +69,7 @@ async def run(
         ready: called once programs can use the mount, with what does not work on this machine.
         how: the settings.
         channel: leads to the keeper; None: the mount ends with this process.
+        alias: the source in fstab, which df(1) then shows instead.
     """
     avoid(directory)
     reuse_blocks()
@@ -88,7 +93,11 @@ async def run(
                 is_immutable = False
                 if top.snapshot is not None and not how.squash:
                     is_immutable = await is_open_to_all(fs, top.snapshot, how.wait_s)
-                device = _mount(source, directory, flags, how, is_immutable=is_immutable)
+                is_recorded = bool(alias) and can_record()
+                shown = alias if is_recorded or (alias and not how.write_back) else source
+                device = _mount(shown, directory, flags, how, is_immutable=is_immutable)
+                if is_recorded:
+                    record_source(directory, alias, source)
                 if top.snapshot is not None and not (how.squash or is_immutable):
                     device.warnings.append(NOT_OPEN)
                 stopper = Stopper(directory, device_of(directory), device, channel)
@@ -242,17 +251,41 @@ async def _serve(device: Device, binding: Binding, ending: Callable[[], None]) -
 async def _pages(listen: str) -> AsyncIterator[dict[str, Callable[[], Answer]]]:
     """Serve the pages that the block adds, unless `listen` is empty.
 
+    The mount does not wait for an address or a name that this machine does not have yet.
+
     Raises:
-        ConfigError: the address cannot be used.
+        ConfigError: the port is taken, or needs privileges.
     """
     pages: dict[str, Callable[[], Answer]] = {}
-    server = HttpServer(listen, pages)
+    server, later = metrics_server(listen, pages), None
     try:
         await server.start()
     except OSError as error:
-        message = f"cannot serve metrics at {listen}: {os.strerror(error.errno or 0)}"
-        raise ConfigError(message, hint="choose another port with --metrics") from None
+        if error.errno in {errno.EADDRINUSE, errno.EACCES}:
+            raise cannot_listen(error, "--metrics") from None
+        logging.getLogger("nokv.mount").warning("no metrics at %s yet: %s", listen, error)
+        later = asyncio.create_task(serve_when_possible(server))
     try:
         yield pages
+    finally:
+        if later is not None:
+            later.cancel()
+        await server.stop()
+
+
+def metrics_server(listen: str, pages: dict[str, Callable[[], Answer]]) -> HttpServer:
+    """Return a server that listens only at this address, and answers all who reach it."""
+    return HttpServer(listen, pages, public=["/metrics"], keep_host=True)
+
+
+async def serve_when_possible(server: HttpServer) -> None:
+    """Serve until this is cancelled. The address may be late, or a crashed process may hold it."""
+    while True:
+        with suppress(OSError):
+            await server.start()
+            break
+        await asyncio.sleep(LISTEN_PAUSE_S)
+    try:
+        await asyncio.Event().wait()
     finally:
         await server.stop()

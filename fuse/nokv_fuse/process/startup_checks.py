@@ -52,7 +52,7 @@ async def need_format(core: Core) -> None:
     old = [str(node) for node, number in sorted(newest.items()) if number < PUBLISH_FORMAT]
     if not old:
         message = "the cluster has not finished its upgrade"
-        raise ConfigError(message, hint="try again in a few seconds")
+        raise ConfigError(message, hint="try again in a few seconds").passing()
     message = f"these nodes are too old for a mount that can write: {', '.join(old)}"
     hint = "upgrade them, or mount with --read-only; nokv member list shows their formats"
     raise ConfigError(message, hint=hint)

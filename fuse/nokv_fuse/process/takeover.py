@@ -9,12 +9,11 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.errors import Unavailable
-from nokv.monitoring.http import Answer, HttpServer
+from nokv.monitoring.http import Answer
 from nokv.mounts import Made
 from nokv.types.values import At, Caller
 from nokv.wire.secret import TokenFile
@@ -24,7 +23,7 @@ from nokv_fuse.kernel.device import Agreed, Device
 from nokv_fuse.live.mount_root import Top
 from nokv_fuse.process import keeper
 from nokv_fuse.process.keeper_channel import KeeperChannel
-from nokv_fuse.process.serve import answer
+from nokv_fuse.process.serve import answer, metrics_server, serve_when_possible
 from nokv_fuse.process.signals import BUSY_POLL_S, Stopper
 from nokv_fuse.process.succession import Succession
 from nokv_fuse.settings import Settings, limits_of, raise_file_limit
@@ -77,7 +76,7 @@ async def take_over(channel: KeeperChannel, ledger: Ledger, connection: int, err
             os.close(errors)
         stopper.connection = device
         signal.pthread_sigmask(signal.SIG_UNBLOCK, keeper.HANDLED)
-        tasks.append(asyncio.create_task(_serve_pages(how.metrics, pages)))
+        tasks.append(asyncio.create_task(serve_when_possible(metrics_server(how.metrics, pages))))
         if top.snapshot is not None:
             tasks.append(asyncio.create_task(keep_renewing(fs, top.snapshot, 0.0)))
 
@@ -133,17 +132,3 @@ async def _inherit(
     except BaseException:
         await fs.close()
         raise
-
-
-async def _serve_pages(listen: str, pages: dict[str, Callable[[], Answer]]) -> None:
-    """Serve pages until this is cancelled. A crashed process may hold the port for a moment."""
-    server = HttpServer(listen, pages)
-    while True:
-        with suppress(OSError):
-            await server.start()
-            break
-        await asyncio.sleep(BUSY_POLL_S)
-    try:
-        await asyncio.Event().wait()
-    finally:
-        await server.stop()

@@ -10,8 +10,10 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
 
 from nokv.cli.exit_codes import EXIT_USAGE
@@ -25,6 +27,9 @@ WITHOUT_EFFECT: Final = re.compile(
     r"|silent|(no)?((rel|strict|dir)?a|lazy)time|comment|[xX]-.*|allow_other|default_permissions"
 )
 """Options that mount(8) handles itself, or that every mount of NoKV fulfils."""
+
+OWN_SCOPE: Final = ("systemd-run", "--scope", "--quiet", "--property=DefaultDependencies=no")
+"""Runs a program that a shutdown does not stop. It ends when systemd unmounts its directory."""
 
 OPTION: Final = re.compile(r'(?:[^,"]|"[^"]*")+')
 """One of several options. Quotes may enclose commas."""
@@ -51,9 +56,28 @@ def mount() -> int:
         return 0
     if not asked.v:
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
-    # `mount -a` compares the source to the one in fstab to see what is mounted.
+    # `mount -a` and systemd compare the source to the one in fstab to see what is mounted.
     source = f"--source={asked.source}"
-    return main(["mount", "--daemon", source, *arguments, "--", asked.source, asked.directory])
+    command = ["mount", "--daemon", source, *arguments, "--", asked.source, asked.directory]
+    if _ends_with_caller():
+        program = [*OWN_SCOPE, sys.executable, "-P", "-m", "nokv", *command]
+        return subprocess.run(program, stdout=sys.stdout, check=False).returncode
+    return main(command)
+
+
+def _ends_with_caller() -> bool:
+    """Return whether systemd would end root's mount with a login or service, before the jobs."""
+    try:
+        return (
+            not os.geteuid()
+            and Path("/proc/1/comm").read_bytes() == b"systemd\n"
+            and Path("/proc/1/ns/mnt").samefile("/proc/self/ns/mnt")
+            and b".mount\n" not in Path("/proc/self/cgroup").read_bytes()
+            and Path("/run/systemd/private").exists()
+            and shutil.which(OWN_SCOPE[0]) is not None
+        )
+    except OSError:
+        return False
 
 
 def _environment() -> list[str]:
@@ -61,7 +85,10 @@ def _environment() -> list[str]:
 
 
 def _is_mounted(addresses: str, directory: str, options: list[str]) -> bool:
-    """Return whether a line with write-back is mounted. Its source differs, so mount(8) asks."""
+    """Return whether a line with write-back is mounted.
+
+    mount(8) asks if the source differs from the line's, as in mounts that 0.4.0 has made.
+    """
     from nokv.mounts import find_mount, process_of, real_path
 
     path = real_path(directory)

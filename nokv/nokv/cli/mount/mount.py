@@ -112,7 +112,8 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         "--metrics",
         default="",
         metavar="ADDRESS",
-        help="serve /metrics for Prometheus at this loopback address, such as 127.0.0.1:9567",
+        help="serve /metrics for Prometheus at this address: 127.0.0.1:9567 for this machine, or"
+        " 0.0.0.0:9567 for all who can reach it",
     )
     add_flag(parser, "--noexec", "refuse to run programs that are in the mount")
     add_flag(parser, "--read-only", "refuse all changes")
@@ -163,6 +164,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         " synced survives a crash; --subdir must be a workspace",
     )  # fmt: skip
     parser.set_defaults(run=lambda given: _reload(parser, given) if given.reload else _mount(given))
+    parser.set_defaults(is_service=True)
 
 
 def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
@@ -243,7 +245,7 @@ def _mount(options: argparse.Namespace) -> int:
     import uvloop
 
     from nokv.mounts import check, check_absent_names
-    from nokv.wire.address import is_loopback, parse_address
+    from nokv.wire.address import parse_address
     from nokv_fuse.live.context import VALID_S
     from nokv_fuse.process.keeper_channel import split
     from nokv_fuse.process.serve import LOG_FORMAT, run
@@ -251,9 +253,8 @@ def _mount(options: argparse.Namespace) -> int:
     from nokv_fuse.settings import Settings, limits_of, raise_file_limit
 
     check_memory(options.memory)
-    if options.metrics and not is_loopback(parse_address(options.metrics)[0]):
-        message = f"--metrics {options.metrics} is not a loopback address"
-        raise UsageError(message, hint="write 127.0.0.1:9567, and let a local agent collect")
+    if options.metrics:
+        parse_address(options.metrics)
     if options.absent_ttl:
         check_absent_names(os.uname().release)
     if options.environment is not None:
@@ -273,9 +274,8 @@ def _mount(options: argparse.Namespace) -> int:
     raise_file_limit()
     limits = limits_of(wait_s, write_back=options.write_back)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
-    source, cluster = options.source, find_cluster(options)[0]
-    if not source or options.write_back:  # `nokv umount` needs the path
-        source = f"nokv:{cluster}{options.subdir.rstrip('/')}"
+    cluster = find_cluster(options)[0]
+    source = f"nokv:{cluster}{options.subdir.rstrip('/')}"
     started = _start_daemon(options.log, directory) if options.daemon else _in_foreground
     if started is None:
         return 0
@@ -310,7 +310,7 @@ def _mount(options: argparse.Namespace) -> int:
     _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too
     channel = split(directory, started) if options.binding == "direct" else None
-    if uvloop.run(run(connecting, source, directory, ready, how, channel)):
+    if uvloop.run(run(connecting, source, directory, ready, how, channel, options.source)):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
     return 0
@@ -390,7 +390,7 @@ def _free(directory: str) -> str:
     Raises:
         UsageError: it is no directory, or nokv is already mounted there.
     """
-    from nokv.mounts import process_of, real_path, unmount
+    from nokv.mounts import is_service, process_of, real_path, unmount
 
     path = real_path(directory)
     while (found := process_of(path)) is not None:
@@ -401,7 +401,7 @@ def _free(directory: str) -> str:
     if not Path(path).exists():
         is_cluster = re.fullmatch(r"[^/]+:\d+", directory)
         hint = "name a directory, too" if is_cluster else f"create it: mkdir -p {quoted(path)}"
-        raise UsageError(f"{path} does not exist", hint=hint)
+        raise UsageError(f"{path} does not exist", hint=hint).passing(when=is_service())
     if not Path(path).is_dir():
         raise UsageError(f"{path} is not a directory", hint="write nokv mount [CLUSTER] DIR")
     return path
@@ -425,6 +425,8 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
         ConfigError: the log cannot be written.
         SystemExit: the other process ended, with its exit code. It has printed the reason.
     """
+    from nokv.mounts import find_mount
+
     path = os.path.realpath(log or (home() / LOG_OF_USERS if os.geteuid() else LOG))
     if Path(path).is_relative_to(directory):
         raise UsageError(f"the log {path} would be inside the mount", hint="name another --log")
@@ -445,10 +447,15 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
             raise
         raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
     os.close(reader)
-    os.setsid()
+    # Until an automount has succeeded, the kernel blocks all process groups but that of systemd.
+    is_automount = (below := find_mount(directory)) is not None and below.filesystem == "autofs"
+    if not is_automount:
+        os.setsid()
     inherited = _inherited_files()
 
     def started() -> None:
+        if is_automount:
+            os.setsid()
         for fd in inherited:  # such as a script's lock
             os.close(fd)
         null = os.open(os.devnull, os.O_RDONLY)
