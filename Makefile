@@ -31,7 +31,9 @@ PROJECT := $(VENV)/.project
 STAMP := $(VENV)/.installed
 FUSE := $(VENV)/.fuse
 PIP_INSTALL := $(BIN)/python -m pip install --quiet
-UV_INSTALL = $(BIN)/uv pip install --quiet --python $(@D) --no-build-isolation
+# uv builds source packages first, in an environment that has only the locked build tools. In the
+# target's environment, setuptools would load the plugins of packages that are half installed.
+UV_INSTALL = $(BIN)/uv pip install --quiet --python $(@D) --build-constraints $(BUILD_LOCK)
 
 # Install the lock $(1). uv is much faster, but only pip finds a mirror that pip's settings name.
 install = $(UV_INSTALL) --require-hashes -r $(1) || { echo "== uv has failed: trying pip"; \
@@ -200,9 +202,8 @@ define environment
 	@echo "== installing $(2) in $(@D)"
 	@python="$(1)" && $(BIN)/uv venv --quiet --allow-existing --python "$$python" $(@D)
 	@mkdir -p $(VENV)/programs && ln -sfn ../programs $(@D)/programs
-	@$(UV_INSTALL) --require-hashes -r $(BUILD_LOCK)
 	@$(UV_INSTALL) --require-hashes --exact $(addprefix -r ,$(2))
-	@$(UV_INSTALL) --no-deps -e .
+	@$(UV_INSTALL) --no-deps --no-build-isolation -e .
 	@touch $@
 endef
 
