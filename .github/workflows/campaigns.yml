@@ -23,7 +23,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install '.[campaign]'
-      - run: nokv-campaign run --workload publish --nemesis kill,partition --time $SECONDS_OF_FAULTS
+      - run: nokv-campaign run --workload publish --nemesis kill,partition --time "$SECONDS_OF_FAULTS"
       - uses: actions/upload-artifact@v6
         if: always()
         with:
@@ -65,7 +65,7 @@ jobs:
       - run: docker build --tag nokv deploy
       - run: >-
           sudo "$(which nokv-campaign)" run --image nokv --workload ${{ matrix.workload }}
-          --nemesis ${{ matrix.nemesis }} --time $SECONDS_OF_FAULTS
+          --nemesis ${{ matrix.nemesis }} --time "$SECONDS_OF_FAULTS"
       - uses: actions/upload-artifact@v6
         if: always()
         with:

@@ -20,6 +20,8 @@ jobs:
           persist-credentials: false
       - name: Check that the tag is the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
+      - name: Let the tests' users make namespaces
+        run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo make dist test test-more
       - name: Build the image
         run: |

@@ -21,6 +21,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades run released commits
+      - name: Let the tests' users make namespaces
+        run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo bash .ci/run MINUTES=90 # mounts and containers need root
 
   build:
@@ -55,4 +57,6 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
+      - name: Let the tests' users make namespaces
+        run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo make ${{ matrix.target }}

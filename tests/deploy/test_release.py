@@ -29,7 +29,10 @@ def run(*command, cwd=ROOT):
 
 
 def test_actionlint_accepts_the_workflows():
-    assert run(need("actionlint"), *(ROOT / ".github" / "workflows").iterdir()) == ""
+    workflows = (ROOT / ".github" / "workflows").iterdir()
+    assert (
+        run(need("actionlint"), "-shellcheck", need("shellcheck"), "-pyflakes=", *workflows) == ""
+    )
 
 
 @pytest.mark.long
