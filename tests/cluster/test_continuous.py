@@ -306,6 +306,22 @@ def test_off_withdraws_the_stream_and_survives_a_restart(laptops):
     assert new.read("/a") == BODY
 
 
+def backup_level(laptop):
+    found = laptop.client("doctor", "--json").json()
+    return next(one["level"] for one in found if one["subject"] == "continuous backup")
+
+
+@pytest.mark.long
+def test_doctor_approves_only_a_backup_that_works_on_each_shard(laptops):
+    old, _, _ = laptops
+    old.up("--nodes", 1, "--shards", 2)
+    old("mkdir", "--shard", 1, "/far")
+    wait_until(lambda: backup_level(old) == "ok")
+    with old.blocked(1):
+        old.write("/far/a")
+        wait_until(lambda: backup_level(old) == "warning")
+
+
 def test_a_disk_that_was_set_back_refuses_writes_until_the_operator_decides(laptops, tmp_path):
     old, _, _ = laptops
     old.up("--nodes", 1)

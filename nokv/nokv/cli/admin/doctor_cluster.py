@@ -93,9 +93,11 @@ async def _run(
     if not answered:
         return
     on_finding(_quorum(seen))
+    serving = [0]
     try:
         for shard, found in (await look_at_others(seen, cluster_id, token)).items():
             on_finding(_quorum(found, f"shard {shard}"))
+            serving += [shard] * has_quorum(found)
             for one in found:
                 if one.status is None:
                     subject, advice = f"shard {shard} at {one.address}", "read that node's log"
@@ -108,7 +110,7 @@ async def _run(
         on_finding(finding)
     on_finding(_clocks(answered))
     if has_quorum(seen):
-        await _round_trips(cluster, on_finding, backup_every_ms, token)
+        await _round_trips(cluster, on_finding, backup_every_ms, token, serving)
 
 
 def _are_all_members(answered: list[NodeStatus]) -> bool:
@@ -247,7 +249,7 @@ def _clocks(answered: list[NodeStatus]) -> Finding:
 
 
 async def _round_trips(
-    cluster: str, on_finding: OnFinding, backup_every_ms: int, token: str
+    cluster: str, on_finding: OnFinding, backup_every_ms: int, token: str, shards: list[int]
 ) -> None:
     from nokv.client.connect import connect
 
@@ -274,8 +276,8 @@ async def _round_trips(
                 on_finding(
                     Finding("warning", "volume", "it is restored, and frees no space", advice)
                 )
-            on_finding(await _continuous(fs))
             fs.core.shards.on_silent = lambda _: None  # such a shard has its own finding
+            on_finding(await _continuous(fs, shards))
             for row in await fs.schedules.list():
                 if row.state != "active":
                     on_finding(Finding("warning", "schedule", *problem_of(row)))
@@ -324,16 +326,20 @@ async def _store_with_token(fs: AsyncClient, path: str) -> Finding:
     return Finding("ok", "store", "a file was written and read without keys")
 
 
-async def _continuous(fs: AsyncClient) -> Finding:
-    """Report the switch. A leader whose backup is behind has a finding of its own."""
+async def _continuous(fs: AsyncClient, shards: list[int]) -> Finding:
+    """Check that the bucket can restore these shards. A lag has a finding of its own."""
     from nokv.client.cluster.shipping import read_switch, stream_status
 
     subject = "continuous backup"
-    if not (await read_switch(fs.core)).is_on:
+    if not (switch := await read_switch(fs.core)).is_on:
         text = "it is off, so the bucket alone cannot restore recent work"
         return Finding("warning", subject, text, "nokv backup continuous on")
-    if problem := (await stream_status(fs.core)).problem:
-        return Finding("warning", subject, problem, "see nokv backup status")
+    for shard in shards:
+        one = await stream_status(await fs.core.shards.core(shard))
+        if one.problem or one.switch != switch or not one.shipped_index:
+            text = one.problem or "no backup is confirmed in the bucket yet"
+            where = f"shard {shard}: " if shard else ""
+            return Finding("warning", subject, where + text, "see nokv backup status")
     return Finding("ok", subject, "it is on")
 
 
