@@ -238,6 +238,7 @@ test-libraries: $(VENV)/libraries/.installed $(VENV)/oldest-torch/.installed
 PYTHONS ?= 3.12 3.13 3.14 lowest
 SMOKE := tests/cluster/test_kills.py::test_kill_the_leader \
 	tests/cluster/test_tls.py::test_the_command_line_speaks_tls \
+	tests/posix/test_sandbox.py::test_a_command_reaches_only_its_copy \
 	tests/cluster/test_libraries.py tests/posix/test_modes.py
 
 $(VENV)/python-%/.installed: $(LOCK) pyproject.toml | $(STAMP)

@@ -24,6 +24,8 @@ CONNECTIONS: Final = Path("/sys/fs/fuse/connections")
 SETTINGS: Final = Path("/etc/fuse.conf")
 HELPER: Final = "fusermount3"
 """The set-user-id program of the package fuse3."""
+HELPER_PROFILE: Final = Path("/etc/apparmor.d", HELPER)
+"""Limits the places of mounts from Ubuntu 25.04 on."""
 
 PROCESS_XATTR: Final = "system.nokv.process"
 """An extended attribute of the mounted directory: the id of the process that serves it."""
@@ -72,6 +74,8 @@ MS_NOEXEC: Final = 8
 MNT_FORCE: Final = 1
 MNT_DETACH: Final = 2
 SYS_PIDFD_OPEN: Final = 434
+SYS_MEMFD_CREATE: Final = {"x86_64": 319, "ppc64le": 360, "s390x": 350}
+"""The other machines have 279."""
 
 
 class Mounted(NamedTuple):
@@ -391,6 +395,8 @@ def _help(directory: str, *options: str, channel: int = -1) -> None:
     hint = "use a directory that belongs to you, or root"
     if "not permitted" in said:
         hint = "start the container with --cap-add SYS_ADMIN, and without no-new-privileges"
+    elif "mount failed: Permission denied" in said and HELPER_PROFILE.exists():
+        hint = f"{HELPER_PROFILE} limits where users mount: use your home, /mnt or /tmp; or root"
     raise ConfigError(f"{HELPER}: {said}", hint=hint)
 
 
@@ -434,6 +440,12 @@ def pidfd_open(process: int) -> int:
     The Python of conda lacks `os.pidfd_open`.
     """
     return call("syscall", f"process {process}", SYS_PIDFD_OPEN, process, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of an empty file in memory, also with the Python of conda."""
+    number = SYS_MEMFD_CREATE.get(os.uname().machine, 279)
+    return call("syscall", name, number, name.encode(), 1)  # MFD_CLOEXEC
 
 
 def call(function: str, path: str, *arguments: object) -> int:

@@ -105,6 +105,40 @@ def test_a_mount_in_a_system_folder_is_hidden(repo: Namespace) -> None:
 
 
 @pytest.mark.mount
+def test_sys_shows_only_the_processors(repo: Namespace) -> None:
+    cpu = Path("/sys/devices/system/cpu")
+    look = sh(f"grep -q ' {cpu} ro,' /proc/self/mountinfo; echo /sys/*/*/*; cat {cpu}/possible")
+    assert repo.shell(f"cd $R; {BOX} {look}") == f"{cpu}\n{(cpu / 'possible').read_text()}"
+
+
+@pytest.mark.mount(keep=1)
+@pytest.mark.parametrize(
+    ("uid", "obstacle", "works"),
+    [
+        (UID, "", [True, True]),
+        (0, "", [True, True]),
+        (0, "mount --bind /bin/false $(which bwrap);", [True, False]),
+        (0, "mount --bind /dev/null $(which bwrap);", [True, False]),
+        (0, "setpriv --bounding-set -net_admin", [True, False]),
+        (0, "setpriv --bounding-set -sys_admin", [False]),
+        (UID, "chmod 600 /mnt/fuse;", [False]),
+    ],
+)
+def test_doctor_tries_the_namespaces_and_the_sandbox(namespace, uid, obstacle, works) -> None:
+    user = f"setpriv --reuid={uid} --regid={uid} --clear-groups"
+    if namespace.run(*user.split(), *NOKV, "version").returncode:
+        pytest.skip("other users cannot run the Python of these tests")
+    shown = namespace.shell(f"""
+        mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
+        mkdir -m 777 /mnt/tmp; export TMPDIR=/mnt/tmp XDG_DATA_HOME=/mnt/tmp; unset NOKV_CLUSTER
+        {obstacle} {user} {shlex.join(NOKV)} doctor --json --dir /mnt/tmp; rmdir /mnt/tmp""")
+    rows = map(json.loads, shown.splitlines())
+    found = [row for row in rows if row["subject"] in {"nokv run", "sandbox"}]
+    assert [row["text"].startswith("possible") for row in found] == works, found
+    assert [not row["advice"] for row in found] == works
+
+
+@pytest.mark.mount
 def test_there_are_no_keyrings(repo: Namespace) -> None:
     keyctl = MACHINES[os.uname().machine].keyrings[-1]
     join_new = f"import ctypes; print(ctypes.CDLL(None).syscall({keyctl}, 1, None))"

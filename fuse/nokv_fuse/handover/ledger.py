@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from nokv.errors import ConfigError
-from nokv.mounts import call
+from nokv.mounts import memfd_create
 from nokv_fuse.handover import rows
 from nokv_fuse.handover.rows import Row
 from nokv_fuse.values import TREE_BITS
@@ -26,9 +26,6 @@ VERSION: Final = 1
 SLACK_BYTES: Final = 1 << 20
 GROWTH: Final = 3
 """A file may grow to so many times its checkpoint, plus SLACK_BYTES."""
-
-SYS_MEMFD_CREATE: Final = {"x86_64": 319, "ppc64le": 360, "s390x": 350}
-"""The other machines have 279. Old C libraries lack the function."""
 
 _HEAD: Final = struct.Struct("<QQ")
 """The version, and the number of the checkpoint."""
@@ -90,8 +87,7 @@ class Tables:
 
 def new_file() -> int:
     """Return the descriptor of an empty file in memory."""
-    number = SYS_MEMFD_CREATE.get(os.uname().machine, 279)
-    return call("syscall", "the ledger of the mount", number, b"nokv-ledger", 1)  # MFD_CLOEXEC
+    return memfd_create("nokv-ledger")
 
 
 class Ledger:

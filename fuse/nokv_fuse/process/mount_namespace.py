@@ -35,7 +35,6 @@ NOT_FOUND: Final = 127
 SETTINGS: Final = (
     ("kernel.unprivileged_userns_clone", "0", "1"),
     ("user.max_user_namespaces", "0", "10000"),
-    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
 )
 """The sysctls for user namespaces, each with a value that forbids and one that allows them."""
 
@@ -165,6 +164,7 @@ def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> m
     uid, gid = os.geteuid(), os.getegid()
     if uid:
         mounts.need_device()
+    hint = hint_for_namespaces()  # a new user namespace has other ids and limits
     try:
         mounts.call("unshare", "", CLONE_NEWNS | CLONE_NEWUSER * bool(uid))
         if uid:  # the cluster must not take the user for root
@@ -176,7 +176,7 @@ def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> m
         fd = mounts.mount_directly(source, directory, [*checks, "allow_other"], flags)
     except OSError as error:
         if uid:
-            raise _forbidden(error) from None
+            raise _forbidden(error, hint) from None
         if isinstance(error, ConfigError):
             raise
         message = "this process may not make a mount namespace"
@@ -185,10 +185,10 @@ def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> m
     return mounts.Made(fd, mounts.device_of(directory))
 
 
-def _forbidden(error: OSError) -> ConfigError:
+def _forbidden(error: OSError, hint: str) -> ConfigError:
     """Return why a user other than root cannot have a namespace."""
     message = "this machine does not let you make user namespaces"
-    if hint := hint_for_namespaces():
+    if hint:
         return ConfigError(message, hint=f"{hint}; or use root")
     return ConfigError(f"{message}: {error}", hint="use root")
 
@@ -196,9 +196,16 @@ def _forbidden(error: OSError) -> ConfigError:
 def hint_for_namespaces() -> str:
     """Return how to allow user namespaces; empty if no sysctl forbids them."""
     for name, closed, opened in SETTINGS:
-        path = Path("/proc/sys", *name.split("."))
-        if path.exists() and path.read_text().strip() == closed:
+        if _sysctl(name) == closed:
             return f"allow it: sudo sysctl {name}={opened}"
+    if os.geteuid() and _sysctl("kernel.apparmor_restrict_unprivileged_userns") == "1":
+        return "give nokv an AppArmor profile with `userns`: see docs/guides/installation.md"
+    return ""
+
+
+def _sysctl(name: str) -> str:
+    with suppress(OSError):
+        return Path("/proc/sys", *name.split(".")).read_text().strip()
     return ""
 
 

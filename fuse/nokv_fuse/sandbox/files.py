@@ -20,6 +20,8 @@ ETC: Final = (
     *("alternatives", "ld.so.cache", "localtime", "os-release", "terminfo", "fonts"),
 )
 """The parts of /etc that programs need, and that contain no secrets."""
+PROCESSORS: Final = "/sys/devices/system/cpu"
+"""On ARM64, torch and ONNX Runtime find the processors only here."""
 
 KERNEL: Final = ("/proc", "/sys", "/dev", "/run")
 SCRATCH: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108  private ones
@@ -45,7 +47,7 @@ class Files:
     ) -> None:
         self._copy = copy
         self._protected = {**protected, **{Path(one): "a system folder" for one in KERNEL}}
-        names = (*SYSTEM, *(f"/etc/{name}" for name in ETC))
+        names = (*SYSTEM, PROCESSORS, *(f"/etc/{name}" for name in ETC))
         self._read = {step for one in map(Path, names) if one.exists() for step in steps(one)}
         self._masked = [one for one in protected if _is_in(one, self._read) and os.path.exists(one)]  # noqa: PTH110 - never raises
         self._is_home_kept = bool(home)

@@ -194,7 +194,7 @@ def _listen(host: str, port: int) -> int:
 
 def _readable(data: bytes) -> int:
     """Return a descriptor from which the data can be read."""
-    fd = os.memfd_create("sandbox")
+    fd = mounts.memfd_create("sandbox")
     os.pwrite(fd, data, 0)
     return fd
 

@@ -316,6 +316,13 @@ def test_the_settings_in_the_working_directory_name_the_node(
     assert folder.addresses in capsys.readouterr().err
 
 
+def test_the_doctor_on_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("fdatasync", "getxattr", "posix_fadvise", "posix_fallocate", "O_PATH"):
+        monkeypatch.delattr(f"os.{name}")
+    monkeypatch.setattr("sys.platform", "darwin")
+    assert main(["doctor", "--dir", str(tmp_path)]) == 0
+
+
 def test_the_doctor_without_a_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from tests.unit.frame import source
 
-import nokv
 from nokv._guard import EXTRAS
 
 # component -> the components of this project that it may import, beside itself.
@@ -186,16 +185,19 @@ def test_no_circle_of_imports_runs_through_a_folder() -> None:
     assert not [name for name in sorted(folders | files) if name in reached_from(name, arrows)]
 
 
-def test_nothing_needs_what_the_python_of_conda_lacks() -> None:
-    """It is built for old C libraries, so its `os` and `signal` have fewer functions."""
-    lacking = {"pidfd_open", "pidfd_send_signal", "memfd_create", "copy_file_range"}
+def test_nothing_needs_what_the_pythons_of_conda_and_uv_lack() -> None:
+    """They are built for old C libraries and kernels, so their modules have fewer names."""
+    lacking = re.compile(
+        r"(os|signal|fcntl|mmap|select|socket)\."
+        r"(pidfd_|memfd_create|copy_file_range|getrandom|P_PIDFD|MFD_|RWF_|F_\w*SEAL|MADV_FREE"
+        r"|EPOLLEXCLUSIVE|TCP_NOTSENT_LOWAT|SO_INCOMING_CPU)"
+    )
     used = [
-        f"{path}:{node.lineno}"
-        for path in Path(nokv.__file__).parent.rglob("*.py")
-        if any(name in (text := path.read_text("utf-8")) for name in lacking)
-        for node in ast.walk(ast.parse(text))
-        if isinstance(node, ast.Attribute) and node.attr in lacking
-        if ast.unparse(node.value) in {"os", "signal"}
+        f"{name}:{node.lineno}"
+        for name in source.modules().values()
+        if lacking.search((source.ROOT / name).read_text("utf-8"))
+        for node in ast.walk(source.tree(name))
+        if isinstance(node, ast.Attribute) and lacking.match(ast.unparse(node))
     ]
     assert used == []
 

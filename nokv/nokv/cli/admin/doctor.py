@@ -100,12 +100,12 @@ def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], No
 
 
 def _check_installation(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
-    from nokv.cli.admin import doctor_cluster, doctor_local
+    from nokv.cli.admin import doctor_cluster, doctor_local, doctor_run
 
     for finding in doctor_local.machine():
         on_finding(finding)
     if sys.platform == "linux":
-        for finding in doctor_local.mounts():
+        for finding in (*doctor_local.mounts(), *doctor_run.findings()):
             on_finding(finding)
     directory: Path | None = options.dir
     config = None

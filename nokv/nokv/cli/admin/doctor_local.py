@@ -153,11 +153,11 @@ def sync_cost_s(directory: Path) -> tuple[float, float]:
         fd = file.fileno()
         os.write(fd, b"\0" * SYNC_BYTES * SYNCS)
         os.fsync(fd)
-        times_s = []
+        times_s, sync = [], getattr(os, "fdatasync", os.fsync)  # macOS lacks it
         for number in range(SYNCS):
             os.pwrite(fd, bytes([number + 1]) * SYNC_BYTES, number * SYNC_BYTES)
             started_s = time.perf_counter()
-            os.fdatasync(fd)
+            sync(fd)
             times_s.append(time.perf_counter() - started_s)
     return statistics.median(times_s), max(times_s)
 
