@@ -13,6 +13,7 @@ from nokv.types import locks as k
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -41,6 +42,7 @@ from nokv_model.core.state import Restored, State
 from nokv_model.core.step import Choices, Step
 from nokv_model.core.tree import Key
 from nokv_model.ops import (
+    admin_secrets,
     attributes,
     backups,
     certificates,
@@ -155,6 +157,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     CreateToken: tokens.create_token,
     ExtendToken: tokens.extend_token,
     ContinueToken: tokens.continue_token,
+    BeginSecretChange: admin_secrets.begin,
+    FinishSecretChange: admin_secrets.finish,
     RevokeCertificate: certificates.revoke,
     RevokeToken: tokens.revoke_token,
     c.CreateBackup: backups.create_backup,

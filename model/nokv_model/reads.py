@@ -21,6 +21,7 @@ from nokv.types import reads as r
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.admin_secrets import GetAdminSecrets
 from nokv.types.certificates import (
     ListRevoked,
 )
@@ -75,6 +76,7 @@ from nokv_model.diff import Comparison, Side
 from nokv_model.file_history import generations
 from nokv_model.find_foreign import find_foreign
 from nokv_model.ops import (
+    admin_secrets,
     backups,
     certificates,
     locking,
@@ -139,6 +141,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return SourcesReply(tuple(one for _, one in sorted(state.sources.items())))
         case FindForeign():
             return find_foreign(state, cluster_ns, caller, read)
+        case GetAdminSecrets():
+            return admin_secrets.read_secrets(state)
         case ListRevoked():
             return certificates.read_revoked(state, read)
         case GetTokens() | ListTokens():

@@ -13,12 +13,13 @@ from tests.machine.world import ROOT, internal
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types import tokens as t
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange, GetAdminSecrets
 from nokv.types.certificates import (
     ListRevoked,
     RevokeCertificate,
 )
 from nokv.types.diffs import Diff, History
-from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, TOKEN_LIMITS_FORMAT
+from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, SECRET_FORMAT, TOKEN_LIMITS_FORMAT
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
 
@@ -69,6 +70,17 @@ class OperatorMachine(NamespaceMachine):
             serial = draw.often(("", "", "0", "a1"), ("01", "A", "f" * 41))
             self._operate(draw, RevokeCertificate(draw.often(NAMES, BAD_NAMES), serial))
             self.world.read(ROOT, ListRevoked(draw.one((0, 0, 1, -1))))
+
+    @rule
+    def change_secret(self, draw: Drawing) -> None:
+        for _ in range(3 if self.world.model.state.format >= SECRET_FORMAT else 0):
+            known = self.world.read(ROOT, GetAdminSecrets())
+            step = known.step + draw.often((0, 0, -1), (1, -2))
+            current = draw.often(known.digests[-1:] or DIGESTS, DIGESTS)
+            begin = BeginSecretChange(step, current, draw.often(DIGESTS, (b"",)))
+            new = draw.often((known.pending or current,), (b"", *DIGESTS))
+            self._operate(draw, draw.one((begin, FinishSecretChange(step, new))))
+            self.world.read(ROOT, t.ListTokens())
 
     @rule
     def make_scope(self, draw: Drawing) -> None:

@@ -58,7 +58,7 @@ FOCUS = {
     "convert": "workspace_convert workspace_create clone mkdir link unlink rename set_quota"
     " snapshot_create rollback accept publish_patch stage_swap trash restore_trash pin_view node"
     " read_log get_snapshot chmod",
-    "tokens": "change_tokens revoke_certificate restore node mkdir",
+    "tokens": "change_tokens revoke_certificate change_secret restore node mkdir",
     "scopes": "make_scope clone workspace_create workspace_convert snapshot_create rollback accept"
     " move_tree stage_swap trash restore_trash remove_view rename",
     "backups": "create_backup end_backup restore expire_session lease_uploads publish_replace"

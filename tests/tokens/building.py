@@ -37,6 +37,7 @@ from nokv.types import (
 )
 from nokv.types import reads as r
 from nokv.types import views as v
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange, GetAdminSecrets
 from nokv.types.certificates import (
     ListRevoked,
     RevokeCertificate,
@@ -680,6 +681,8 @@ REFUSED: dict[type, Builder] = {
     tokens.CreateToken: lambda d: tokens.CreateToken(
         d.label(), bytes(32), UID, UID, (), tuple(d.world.paths), 0
     ),
+    BeginSecretChange: lambda _: BeginSecretChange(0, bytes(32), b"n" * 32),
+    FinishSecretChange: lambda _: FinishSecretChange(1, b"n" * 32),
     RevokeCertificate: lambda _: RevokeCertificate("laptop"),
     tokens.RevokeToken: lambda _: tokens.RevokeToken("agent"),
     tokens.ExtendToken: lambda _: tokens.ExtendToken("agent", 0),
@@ -712,6 +715,7 @@ REFUSED: dict[type, Builder] = {
     gc.GetWaiting: lambda _: gc.GetWaiting(),
     gc.ListWaitingSessions: lambda _: gc.ListWaitingSessions(),
     tokens.GetTokens: lambda d: tokens.GetTokens((d.world.caller.token,)),
+    GetAdminSecrets: lambda _: GetAdminSecrets(),
     ListRevoked: lambda _: ListRevoked(),
     tokens.ListTokens: lambda _: tokens.ListTokens(),
     ListSources: lambda _: ListSources(),

@@ -12,6 +12,7 @@ from nokv.errors import (
     UploadRefused,
     WindowFull,
 )
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -38,6 +39,8 @@ _SESSIONLESS: tuple[type, ...] = (
     EndBackup,
     SetKmsKey,
     RevokeCertificate,
+    BeginSecretChange,
+    FinishSecretChange,
     SetStreaming,
     *INTERNAL_OPS,
 )

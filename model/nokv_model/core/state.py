@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     Revocation,
 )
@@ -281,6 +282,9 @@ class State:
     sources: dict[int, Source] = field(default_factory=dict)
     tokens: dict[int, Token] = field(default_factory=dict)
     revocations: tuple[Revocation, ...] = ()
+    secret_changes: tuple[BeginSecretChange | FinishSecretChange, ...] = ()
+    secrets_before: dict[int, tuple[bytes, ...]] = field(default_factory=dict)
+    """Token -> the hashes of the admin secrets at its creation."""
     token_limits: dict[int, TokenLimits] = field(default_factory=dict)
     heirs: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Token -> the tokens that continue it."""
@@ -317,6 +321,7 @@ class State:
             appeared=dict(self.appeared),
             sources=dict(self.sources),
             tokens=dict(self.tokens),
+            secrets_before=dict(self.secrets_before),
             token_limits=dict(self.token_limits),
             heirs=dict(self.heirs),
             scopes=dict(self.scopes),

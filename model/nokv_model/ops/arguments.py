@@ -16,6 +16,7 @@ from nokv.types import commands as c
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
+from nokv.types.admin_secrets import BeginSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -58,7 +59,7 @@ from nokv_model.core.access import FROZEN, check_at, check_name
 from nokv_model.core.body import WHOLE, check_body, packed
 from nokv_model.core.locks import check_lock
 from nokv_model.core.tree import file_type
-from nokv_model.ops import backups, certificates, tokens
+from nokv_model.ops import admin_secrets, backups, certificates, tokens
 from nokv_model.ops.importing import check_import, check_source
 
 PERMISSIONS = 0o7777
@@ -211,6 +212,8 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
 
 def _check_operator(op: c.Op | c.InnerOp) -> None:
     match op:
+        case BeginSecretChange():
+            admin_secrets.check(op)
         case RevokeCertificate():
             certificates.check(op)
         case CreateToken() | ExtendToken() | RevokeToken():

@@ -14,6 +14,7 @@ from nokv.types.results import Done
 from nokv.types.values import ScopeKind
 from nokv_model.core.state import State
 from nokv_model.core.step import Step
+from nokv_model.ops.admin_secrets import read_secrets
 
 
 def check(op: t.CreateToken | t.ExtendToken | t.RevokeToken) -> None:
@@ -42,6 +43,7 @@ def create_token(step: Step, op: t.CreateToken) -> Done:
     state.tokens = {number: state.tokens[number] for number in _listed(state, step.cluster_ns)}
     state.heirs = {number: some for number, some in state.heirs.items() if number in state.tokens}
     state.token_limits[t.id_of(op.digest)] = op.limits
+    state.secrets_before[t.id_of(op.digest)] = read_secrets(state).digests
     until_ns = op.ttl_ns and step.cluster_ns + op.ttl_ns
     rights = op.uid, op.gid, op.groups, op.scopes
     return _store(state, t.Token(op.name, op.digest, *rights, step.wall_ns, until_ns))
@@ -100,7 +102,9 @@ def read_tokens(state: State, cluster_ns: int, read: t.GetTokens | t.ListTokens)
     heirs = tuple((number, state.heirs[number]) for number in page if number in state.heirs)
     own = tuple((n, state.token_limits[n]) for n in page if state.token_limits[n] != t.NO_LIMITS)
     rows = tuple(state.tokens[one] for one in page)
-    return t.TokensReply(rows, cluster_ns, page != found, heirs, own)
+    first = read_secrets(state).digests[:1]
+    seals = tuple((state.secrets_before[one] or first)[-1] for one in page if first)
+    return t.TokensReply(rows, cluster_ns, page != found, heirs, own, seals)
 
 
 def _store(state: State, token: t.Token) -> Done:

@@ -10,6 +10,7 @@ from nokv.state import arguments
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
 from nokv.state.ops import (
+    admin_secrets,
     backup,
     certificates,
     encryption,
@@ -37,6 +38,7 @@ from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, 
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -82,6 +84,8 @@ SESSIONLESS: tuple[type, ...] = (
     ContinueToken,
     SetKmsKey,
     RevokeCertificate,
+    BeginSecretChange,
+    FinishSecretChange,
     SetStreaming,
     *INTERNAL_OPS,
 )
@@ -142,6 +146,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
     **certificates.HANDLERS,
+    **admin_secrets.HANDLERS,
     **token_uploads.HANDLERS,
     **scope.HANDLERS,
     **import_objects.HANDLERS,
@@ -176,6 +181,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **merge_steps.CHECKS,
     **tokens.CHECKS,
     **certificates.CHECKS,
+    **admin_secrets.CHECKS,
     **scope.CHECKS,
     **import_objects.CHECKS,
 }

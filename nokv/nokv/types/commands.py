@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import IntEnum, IntFlag
 from typing import Annotated, ClassVar
 
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -809,6 +810,8 @@ Op = (
     | CreateToken
     | RevokeToken
     | RevokeCertificate
+    | BeginSecretChange
+    | FinishSecretChange
     | ExtendToken
     | ContinueToken
     | ForgetNamed
@@ -854,6 +857,8 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
 
 OPERATOR_OPS: tuple[type[Strict], ...] = (
     RevokeCertificate,
+    BeginSecretChange,
+    FinishSecretChange,
     CreateBackup,
     FinishBackup,
     EndBackup,
@@ -882,6 +887,8 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
 
 SHRINKING_OPS: tuple[type[Strict], ...] = (
     RevokeCertificate,
+    BeginSecretChange,
+    FinishSecretChange,
     Unlink,
     Rmdir,
     Prune,

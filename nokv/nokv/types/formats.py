@@ -228,6 +228,9 @@ SESSION_INDEX_FORMAT: Final = 25
 REVOKED_FORMAT: Final = 25
 """From this format on, client certificates can be revoked."""
 
+SECRET_FORMAT: Final = 26
+"""From this format on, the admin secret can be replaced."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

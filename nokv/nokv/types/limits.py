@@ -219,6 +219,9 @@ that have subdirectories, or inodes that changed since the snapshot."""
 SESSIONS_PER_TOKEN_MAX = 128
 """Live sessions of one token in one shard, unless `--clients` or `auth.clients_max` is set."""
 
+ADMIN_SECRETS_MAX = 4096
+"""Admin secrets that a cluster has had, including the one in force."""
+
 REVOKED_MAX = 65_536
 """Revocations of client certificates in a volume."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from nokv.types.admin_secrets import AdminSecrets, GetAdminSecrets
 from nokv.types.certificates import (
     ListRevoked,
     RevokedReply,
@@ -319,6 +320,7 @@ Read = (
     | GetTokens
     | ListTokens
     | ListRevoked
+    | GetAdminSecrets
     | ListNamed
     | ListEndedPins
     | FindScopes
@@ -332,7 +334,13 @@ Read = (
     | ListDamaged
 )
 
-OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline, ListRevoked)
+OPERATOR_READS: tuple[type[Strict], ...] = (
+    GetTokens,
+    ListTokens,
+    ListInline,
+    ListRevoked,
+    GetAdminSecrets,
+)
 """Answered only for clients that have the admin secret."""
 
 
@@ -681,6 +689,7 @@ ReadValue = (
     | LogReply
     | TokensReply
     | RevokedReply
+    | AdminSecrets
     | NamedReply
     | EndedPinsReply
     | ScopesReply

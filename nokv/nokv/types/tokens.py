@@ -219,6 +219,9 @@ class TokensReply(Lenient, frozen=True, tag=47):
     """The id of each of these tokens that has heirs (`ContinueToken`), with theirs."""
     limits: tuple[tuple[int, TokenLimits], ...] = ()
     """The id of each of these tokens that has its own limits, with those."""
+    sealed_by: tuple[bytes, ...] = ()
+    """For each row, the hash of the admin secret that was in force at its creation, and seals its
+    tickets. Empty until the first change of that secret begins."""
 
 
 class FindScopes(Strict, frozen=True, tag=75):

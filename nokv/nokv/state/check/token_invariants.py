@@ -46,6 +46,8 @@ def _check_records(source: Present) -> None:
     assert continued <= tokens.keys(), "a list of heirs has outlived its token"
     limited = {_number(key) for key, _ in meta_rows(source, keys.TOKEN_LIMITS_PREFIX)}
     assert limited <= tokens.keys(), "limits have outlived their token"
+    sealed = {_number(key) for key, _ in meta_rows(source, keys.TOKEN_SEAL_PREFIX)}
+    assert sealed <= tokens.keys(), "the hash of an admin secret has outlived its token"
     names = {key.decode(): _number(row) for key, row in meta_rows(source, keys.TOKEN_NAME_PREFIX)}
     for name, number in names.items():
         assert number in tokens, f"the name {name!r} has outlived its token"

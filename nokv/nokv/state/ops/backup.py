@@ -20,6 +20,7 @@ import msgspec
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, ResultTooLarge
 from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
+from nokv.state.ops.admin_secrets import forget_admin_secrets
 from nokv.state.ops.delegations.write_back import revoke
 from nokv.state.ops.tokens import revoke_all
 from nokv.state.store import keys
@@ -318,6 +319,7 @@ def restore_volume(ctx: Context, op: RestoreVolume) -> Done:
     for view in ctx.txn.writers:  # their holders work in the original
         revoke(ctx.txn, view)
     revoke_all(ctx)
+    forget_admin_secrets(ctx.txn)
     return Done()
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nokv.errors import AlreadyExists, Forbidden, InvalidArgument, NotFound, ResultTooLarge
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
+from nokv.state.ops.admin_secrets import admin_secrets_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
@@ -122,6 +123,8 @@ def create_token(ctx: Context, op: CreateToken) -> Done:
     txn.set_row(_META, keys.token_name(op.name), keys.pack(number))
     if op.limits != NO_LIMITS:
         txn.set_row(_META, keys.token_limits(number), txn.encode(op.limits))
+    if digests := admin_secrets_of(txn).digests:
+        txn.set_row(_META, keys.token_seal(number), digests[-1])
     ctx.counters.tokens += 1
     return Done()
 
@@ -220,8 +223,9 @@ def _forget(ctx: Context, cluster_ns: int, limit: int) -> None:
         txn.delete_row(_META, keys.token(number))
         if _heirs(txn, token):
             txn.delete_row(_META, keys.token_heirs(number))
-        if txn.get(_META, keys.token_limits(number)):
-            txn.delete_row(_META, keys.token_limits(number))
+        for key in (keys.token_limits(number), keys.token_seal(number)):
+            if txn.get(_META, key):
+                txn.delete_row(_META, key)
         ctx.counters.tokens -= 1
 
 
@@ -252,14 +256,18 @@ def _heirs(source: Rows, token: Token) -> tuple[int, ...]:
 
 
 def _reply(txn: Txn, tokens: tuple[Token, ...], *, more: bool = False) -> TokensReply:
-    source, heirs, limits = txn.present, [], []
+    source, heirs, limits, seals = txn.present, [], [], []
+    digests = admin_secrets_of(source).digests
     for token in tokens:
         number = id_of(token.digest)
         if some := _heirs(source, token):
             heirs.append((number, some))
         if row := source.get(_META, keys.token_limits(number)):
             limits.append((number, decode_token_limits(row)))
-    return TokensReply(tokens, txn.counters.cluster_ns, more, tuple(heirs), tuple(limits))
+        if digests:
+            seals.append(source.get(_META, keys.token_seal(number)) or digests[0])
+    now_ns = txn.counters.cluster_ns
+    return TokensReply(tokens, now_ns, more, tuple(heirs), tuple(limits), tuple(seals))
 
 
 def tokens_of(source: Rows, after: int = 0) -> Iterator[Token]:

@@ -27,7 +27,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import certificates, set_lock, tokens
+from nokv.state.ops import admin_secrets, certificates, set_lock, tokens
 from nokv.state.ops.attributes import set_acl
 from nokv.state.ops.attributes.set_quota import get_quota, need_countable
 from nokv.state.ops.contents import import_objects, token_uploads
@@ -444,6 +444,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     FindScopes: scope.find_scopes,
     **tokens.READS,
     **certificates.READS,
+    **admin_secrets.READS,
     **token_uploads.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,

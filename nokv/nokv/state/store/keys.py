@@ -65,6 +65,8 @@ TOKEN_SESSION_PREFIX = b"token-session/"
 TOKEN_COUNT_PREFIX = b"token-count/"
 TOKEN_HEIRS_PREFIX = b"token-heirs/"
 TOKEN_LIMITS_PREFIX = b"token-limits/"
+TOKEN_SEAL_PREFIX = b"token-seal/"
+ADMIN_SECRETS = b"admin-secrets"
 NAMED_PREFIX = b"named/"
 REVOKED_PREFIX = b"revoked/"
 REVOKED_NAME_PREFIX = b"revoked-name/"
@@ -292,6 +294,11 @@ def token_count(number: int) -> bytes:
 def token_heirs(number: int) -> bytes:
     """Return the META key of the ids of a token's heirs, 8 bytes each, the oldest first."""
     return TOKEN_HEIRS_PREFIX + pack(number)
+
+
+def token_seal(number: int) -> bytes:
+    """Return the META key of the hash of the admin secret that seals a token's tickets."""
+    return TOKEN_SEAL_PREFIX + pack(number)
 
 
 def token_limits(number: int) -> bytes:
