@@ -207,6 +207,28 @@ def test_every_disk_is_replaced_in_turn_in_all_shards(pods: Pods) -> None:
     pods.ready()
 
 
+@pytest.mark.long
+def test_nodes_return_with_the_old_or_the_new_secret(pods: Pods) -> None:
+    pods.start(*PLACES)
+    pods.ready()
+    first = pods.token
+    for is_lost, is_updated in itertools.product((False, True), repeat=2):
+        (pods.lose if is_lost else pods.stop)(3)
+        newest = pods.nokv(1, "token", "rotate").strip()
+        pods.token = newest if is_updated else first
+        pods.start(3)
+        pods.ready()
+        assert pods.nokv(3, "token", "cluster").strip() == newest
+        pods.nokv(3, "token", "list")
+    pods.stop(3)
+    pods.token = secrets.token_hex(32)
+    for _ in ("its disk", "an empty one"):
+        pods.start(3)
+        assert pods.running[3].wait(WAIT_S) == 2
+        del pods.running[3]
+        shutil.rmtree(pods.disk(3))
+
+
 class Killed(BaseException):
     """The process ends here."""
 

@@ -309,6 +309,9 @@ def test_a_restore_revokes_all_tokens(
     nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def back_up(cluster: LocalCluster) -> str:
+        async with cluster.admin() as admin:  # the new cluster must ignore these secrets
+            await admin.begin_secret_change()
+            await admin.finish_secret_change()
         brief = ClientConfig(session_ttl_s=5.0)  # the restored cluster is silent for so long
         async with connect(cluster.addresses, token=cluster.folder.token, config=brief) as fs:
             await fs.workspaces.create("/w")

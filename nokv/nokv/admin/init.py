@@ -33,6 +33,7 @@ from nokv.server.datadir import (
     read_identity,
     write_durably,
 )
+from nokv.server.keyring import read_keyring
 from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP, INLINE_BYTES_MAX
 from nokv.types.values import Volume
@@ -145,8 +146,10 @@ def export_join_file(config_path: Path, join_file: Path) -> NodeFile:
 
     Raises ConfigError, DataDirectoryError.
     """
-    identity = read_identity(Path(load(config_path).data_dir))
-    data = msgspec.json.format(msgspec.json.encode(identity.cluster), indent=2)
+    data_dir = Path(load(config_path).data_dir)
+    identity = read_identity(data_dir)
+    cluster = msgspec.structs.replace(identity.cluster, worker_token=read_keyring(data_dir).current)
+    data = msgspec.json.format(msgspec.json.encode(cluster), indent=2)
     write_durably(join_file.absolute(), data)
     return identity
 

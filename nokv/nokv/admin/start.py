@@ -2,7 +2,7 @@
 
 | the directory | the bucket | the node |
 |---|---|---|
-| has an identity | is not asked | serves |
+| has an identity | is not asked | serves, if it or another member knows the token |
 | is empty | has no founding | announces itself; the first member founds once all have |
 | is empty | lists it as an initial member | becomes an initial member, or restores the backup |
 | is empty | lists other members, or a first start | replaces the member at its address |
@@ -42,10 +42,12 @@ from nokv.errors import (
     BackupGone,
     ConfigError,
     DataDirectoryError,
+    Forbidden,
     ForeignVolume,
     NokvError,
     ObjectMissing,
     ObjectStoreError,
+    TokenRefused,
     UsageError,
 )
 from nokv.objects.interface import ObjectStore
@@ -55,9 +57,14 @@ from nokv.objects.stores.s3 import S3Store
 from nokv.server import datadir
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import ClusterFile, MemberAddress, NodeFile
+from nokv.server.keyring import Keyring, read_keyring, write_keyring
+from nokv.server.net.keyring_exchange import fetch_keyring
 from nokv.server.tls import load_tls
 from nokv.types.streams import NEWEST
+from nokv.types.tokens import hash_secret
 from nokv.types.values import Volume
+from nokv.wire.connection import RpcConnection
+from nokv.wire.secret import hello_with
 from nokv_replication.identity import Member
 
 log = logging.getLogger("nokv.start")
@@ -129,20 +136,16 @@ def own_member(config: NodeConfig, wanted: Wanted) -> MemberAddress:
 def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
     """Return whether the data directory can serve. This needs neither bucket nor other nodes.
 
-    Raises DataDirectoryError if it belongs to another cluster, or has another token, and
+    Raises DataDirectoryError if it belongs to another cluster, or certainly has another token, and
     ConfigError if it has another store.
     """
     data_dir = Path(config.data_dir)
-    if not os.path.lexists(data_dir / datadir.IDENTITY_FILE):
+    if not _has_identity(config):
         return False
     found = datadir.read_identity(data_dir).cluster
     if found.cluster != wanted.cluster:
         message = f"{data_dir} belongs to cluster {found.cluster}, not to {wanted.cluster}"
         hint = f"correct {CLUSTER_ENV}, or give the node an empty directory"
-        raise DataDirectoryError(message, hint=hint)
-    if not secrets.compare_digest(found.worker_token.encode(), wanted.token.encode()):
-        message = f"{TOKEN_ENV} is not the admin secret of the cluster in {data_dir}"
-        hint = f"a token never changes: use worker_token of {data_dir / datadir.IDENTITY_FILE}"
         raise DataDirectoryError(message, hint=hint)
     if (there := location_of(found.volume)) != (given := location_of(wanted.store)):
         message = f"the files of this cluster are in {there}, not in {given}"
@@ -153,7 +156,44 @@ def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
         (data_dir / FETCHED_FILE).unlink(missing_ok=True)
         (data_dir / STARTING_FILE).unlink()
         datadir.sync_directory(data_dir)
-    return True
+    is_first = secrets.compare_digest(found.worker_token.encode(), wanted.token.encode())
+    if is_first or read_keyring(data_dir).is_known(hash_secret(wanted.token)):
+        return True
+    if config.tls.enabled and len(wanted.members) > 1:
+        return False  # it may have missed a change of the secret
+    raise _other_token(config)
+
+
+def _has_identity(config: NodeConfig) -> bool:
+    return os.path.lexists(Path(config.data_dir, datadir.IDENTITY_FILE))
+
+
+def _other_token(config: NodeConfig) -> DataDirectoryError:
+    message = f"{TOKEN_ENV} is not the admin secret of the cluster in {config.data_dir}"
+    hint = "nokv token cluster prints the secret, and only nokv token rotate changes it"
+    return DataDirectoryError(message, hint=hint)
+
+
+async def _others_know_token(config: NodeConfig, wanted: Wanted) -> bool:
+    """Return whether another member knows the token; False if no member can judge it now.
+
+    Raises DataDirectoryError if the cluster has never had it.
+    """
+    node = datadir.read_identity(Path(config.data_dir)).node
+    tls = load_tls(config.tls, wanted.cluster, node)
+    hello = hello_with(wanted.token.encode(), wanted.cluster, "nokv start")
+    for member in wanted.members:
+        try:
+            connection = await RpcConnection.connect(member.rpc, hello, tls=tls and tls.client)
+        except TokenRefused:  # a former secret
+            return True
+        except Forbidden:
+            raise _other_token(config) from None
+        except NokvError:
+            continue
+        await connection.close()
+        return True
+    return False
 
 
 async def prepare(config: NodeConfig, wanted: Wanted, waits: Callable[[str], None]) -> None:
@@ -163,7 +203,15 @@ async def prepare(config: NodeConfig, wanted: Wanted, waits: Callable[[str], Non
     needs a correction.
     """
     while not is_prepared(config, wanted):
-        if reason := await attempt(config, wanted):
+        if not _has_identity(config):
+            reason = await attempt(config, wanted)
+        elif await _others_know_token(config, wanted):
+            return
+        else:
+            reason = (
+                f"this node does not know the secret in {TOKEN_ENV}, and no other one confirms it"
+            )
+        if reason:
             waits(reason)
             await asyncio.sleep(PAUSE_S)
 
@@ -208,9 +256,8 @@ class _Attempt:
         except TimeoutError:
             raise _NotYet("the object store does not answer") from None
         first = found[0]
-        if first.founders[0].token_digest != self._founder.token_digest:
-            message = f"{TOKEN_ENV} is not the admin secret of cluster {self._wanted.cluster}"
-            raise ConfigError(message, hint="give all nodes the same one; it never changes")
+        if not has_served and first.founders[0].token_digest != self._founder.token_digest:
+            raise self._wrong_token()
         # If the cluster has served, this may be a disk snapshot of an initial member that voted
         # later.
         if has_served or len(found) > 1 or self._founder not in first.founders:
@@ -225,6 +272,10 @@ class _Attempt:
             with self._emptied():
                 self._create(self._initial_identity(first), tuple(founders))
             log.info("this node is an initial member of cluster %s", self._wanted.cluster)
+
+    def _wrong_token(self) -> ConfigError:
+        message = f"{TOKEN_ENV} is not the admin secret of cluster {self._wanted.cluster}"
+        return ConfigError(message, hint="print it on another node: nokv token cluster")
 
     # ------------------------------------------------------------ the directory
 
@@ -368,12 +419,17 @@ class _Attempt:
         tls = load_tls(self._config.tls, self._wanted.cluster, self._here.node)
         addresses = [one.rpc for one in self._members if one != self._here] or [self._here.rpc]
         context = None if tls is None else tls.client
+        keyring = Keyring(self._wanted.token)
+        keyring = await fetch_keyring(keyring, self._wanted.cluster, addresses, context)
         try:
-            async with Admin(addresses, self._wanted.token, timeout_s=LEADER_S, tls=context) as to:
+            async with Admin(addresses, keyring.current, timeout_s=LEADER_S, tls=context) as to:
                 node, others = await self._added(to)
         except _REFUSALS:
             raise
         except NokvError as error:
+            # With TLS, the next attempt can exchange a former secret for the new one.
+            if isinstance(error, Forbidden) and not (tls and isinstance(error, TokenRefused)):
+                raise self._wrong_token() from None
             log.debug("cannot join: %s", error)
             raise _NotYet(
                 "this node's directory is empty, and its cluster was founded before: it joins once"
@@ -383,6 +439,8 @@ class _Attempt:
         with self._emptied():
             datadir.write_durably(self._dir / datadir.CLAIMED_FILE, b"")
             datadir.write_durably(self._dir / datadir.JOINING_FILE, b"")
+            if keyring.record.step:
+                write_keyring(self._dir, cluster.cluster, keyring)
             self._create(NodeFile(node=node, incarnation=self._starting.newcomer, cluster=cluster))
         log.info("this node joins cluster %s as node %d", cluster.cluster, node)
 

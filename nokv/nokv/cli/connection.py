@@ -94,12 +94,12 @@ def node_token(config: NodeConfig) -> str:
 
     It needs it if the node requires a token, or if the environment has one with fewer rights.
     """
-    from nokv.server.datadir import read_identity
+    from nokv.server.keyring import read_keyring
     from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV
 
     if config.auth.required or TOKEN_ENV in os.environ or TOKEN_FILE_ENV in os.environ:
         with contextlib.suppress(DataDirectoryError):
-            return read_identity(Path(config.data_dir)).cluster.worker_token
+            return read_keyring(config.data_dir).newest
     return ""
 
 
@@ -202,7 +202,7 @@ def admin_secret(options: argparse.Namespace) -> str:
         if given and not is_scoped(given.encode()):
             return given
     from nokv.server.config import load
-    from nokv.server.datadir import read_identity
+    from nokv.server.keyring import read_keyring
 
     path = config_path(options.config)
     options.has_token = True  # it is not that of the present mount's cluster
@@ -211,7 +211,7 @@ def admin_secret(options: argparse.Namespace) -> str:
             _note_own_config()
         options.config = path
     try:
-        return read_identity(Path(load(path).data_dir)).cluster.worker_token
+        return read_keyring(load(path).data_dir).newest
     except DataDirectoryError as error:
         if isinstance(error.__cause__, PermissionError):
             hint = "this command needs the admin secret: run it as root, or as the node's user"

@@ -1,4 +1,4 @@
-"""Administration of a cluster: change members, move leadership, list and revoke clients.
+"""Administration of a cluster: its members, leader, clients and admin secret.
 
 `nokv member` uses it, and programs can too. Each change goes to the leader and returns once it is
 committed. It is safe to repeat a change.
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
@@ -28,8 +29,16 @@ from nokv.errors import (
     InvalidArgument,
     NokvError,
     NotFound,
+    NotReady,
     NotSupported,
+    TokenRefused,
     Unavailable,
+)
+from nokv.types.admin_secrets import (
+    AdminSecrets,
+    BeginSecretChange,
+    FinishSecretChange,
+    GetAdminSecrets,
 )
 from nokv.types.certificates import (
     ListRevoked,
@@ -39,7 +48,7 @@ from nokv.types.certificates import (
     plain_serial,
 )
 from nokv.types.commands import Op
-from nokv.types.formats import REVOKED_FORMAT
+from nokv.types.formats import REVOKED_FORMAT, SECRET_FORMAT
 from nokv.types.limits import UINT63_MAX
 from nokv.types.shards import (
     MEMBERS_MAX,
@@ -51,6 +60,7 @@ from nokv.types.shards import (
     ShardMember,
     node_of,
 )
+from nokv.types.tokens import hash_secret
 from nokv.types.values import Caller
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
@@ -179,6 +189,8 @@ class Admin:
         """
         try:
             status = await self._status_at(rpc, 0)
+        except NotReady:  # its join file has an earlier admin secret
+            return
         except Unavailable as error:
             if error.own_hint:  # something listens there
                 hint = "check that --rpc is the new node's address for clients"
@@ -208,7 +220,7 @@ class Admin:
         while True:
             try:
                 other = (await self._status_at(member.rpc, 0)).node
-            except Unavailable as error:
+            except (Unavailable, NotReady) as error:
                 reason = error.message
             else:
                 if other == member.node:
@@ -330,11 +342,8 @@ class Admin:
         if not is_exact:
             check_certificate_name(name, (await self.clients()).clients)
         await self._run(RevokeCertificate(name, plain_serial(serial)))
-        count, waiting = len(await self.revoked_certificates()), _Waiting(REVOKE_S)
-        while True:
-            late = [one for one in await self._ask_all(UINT63_MAX) if one.revoked < count]
-            if all(one.error for one in late) or not await waiting.pause("some nodes are behind"):
-                return tuple(f"{one.place}: {one.error or 'it is behind'}" for one in late)
+        count = len(await self.revoked_certificates())
+        return await self._unconfirmed(lambda one: one.revoked < count)
 
     async def revoked_certificates(self) -> tuple[Revocation, ...]:
         """Return the revocations, oldest first. It needs the admin secret."""
@@ -349,6 +358,100 @@ class Admin:
     async def _ask_all(self, after: int = 0) -> list[Answer]:
         addresses = ",".join(node.address for node in self._router.nodes)
         return await ask_all(addresses, self._router.cluster, self._token, self._router.tls, after)
+
+    async def _unconfirmed(self, is_late: Callable[[Answer], bool]) -> tuple[str, ...]:
+        """Wait until all processes that answer enforce a change. Return the others."""
+        waiting = _Waiting(REVOKE_S)
+        while True:
+            late = list(filter(is_late, await self._ask_all(UINT63_MAX)))
+            if all(one.error for one in late) or not await waiting.pause("some nodes are behind"):
+                return tuple(f"{one.place}: {one.error or 'it is behind'}" for one in late)
+
+    # ------------------------------------------------------------ the admin secret
+
+    async def begin_secret_change(self) -> str:
+        """Create and return a new admin secret, which this connection uses from now on.
+
+        The old one works too, until `finish_secret_change`. The new secret of an earlier,
+        unfinished change ends.
+
+        Raises:
+            NotSupported: some nodes run an older version.
+            PredicateFailed: another client has changed the secret meanwhile.
+        """
+        known, secret = await self._admin_secrets(), secrets.token_hex(32)
+        current = known.digests[-1] if known.digests else hash_secret(self._token)
+        with suppress(TokenRefused):  # this connection may have the secret that ends
+            await self._run(BeginSecretChange(known.step, current, hash_secret(secret)))
+        addresses = [node.address for node in self._router.nodes]
+        await self._router.close()
+        self._token = secret
+        self._router = Router(addresses, agent="nokv admin", tls=self._tls, token=secret.encode())
+        await self.__aenter__()
+        await self._deliver_secret((await self.status()).members)
+        return secret
+
+    async def finish_secret_change(self) -> tuple[str, ...]:
+        """Make the secret of this connection the only one, and end the old one's connections.
+
+        Return the processes that have not confirmed it within two seconds, each with the reason.
+        They accept no new operator until their node has caught up with shard 0.
+
+        Raises:
+            ChangeRefused: no change has begun, this connection has the old secret, or too few nodes
+                have stored the new one. That takes a majority, and without TLS all nodes.
+            PredicateFailed: another client has changed the secret meanwhile.
+        """
+        known = await self._admin_secrets()
+        if not known.step:
+            raise ChangeRefused("no change of the admin secret has begun", hint="nokv token rotate")
+        if known.pending:
+            if known.pending != hash_secret(self._token):
+                message = "only the new admin secret can finish its change, and this is the old one"
+                hint = "put the new one into NOKV_TOKEN, or begin again: nokv token rotate"
+                raise ChangeRefused(message, hint=hint)
+            await self._await_stored()
+            await self._run(FinishSecretChange(known.step, known.pending))
+        step = known.step + bool(known.pending)
+        return await self._unconfirmed(lambda one: one.secret_step < step)
+
+    async def _admin_secrets(self) -> AdminSecrets:
+        if (await self.status()).format < SECRET_FORMAT:
+            message = "this cluster is too old to replace its admin secret"
+            raise NotSupported(message, hint="upgrade all nodes")
+        reply = await self._router.query(Query(Caller(), GetAdminSecrets()), self._timeout_s)
+        return expect(reply.value, AdminSecrets)
+
+    async def _await_stored(self) -> None:
+        """Raise ChangeRefused unless the new secret can reach every node after any failure."""
+        waiting = _Waiting(min(CONNECT_S, self._timeout_s))
+        while True:
+            members = (await self.status()).members
+            failed = await self._deliver_secret(members)
+            voters = {member.node for member in members if member.voter}
+            if not failed or (self._tls and 2 * len(voters - failed.keys()) > len(voters)):
+                return
+            reasons = "; ".join(f"node {node}: {why}" for node, why in sorted(failed.items()))
+            if not await waiting.pause(reasons):
+                message = (
+                    f"the old admin secret still works, because nodes lack the new one: {reasons}"
+                )
+                hint = "start or remove those nodes, then run: nokv token rotate --finish"
+                raise ChangeRefused(message, hint=hint)
+
+    async def _deliver_secret(self, members: Sequence[Member]) -> dict[int, str]:
+        """Greet the members, which store a new secret before they answer. Return the failures."""
+        failed = {}
+
+        async def greet(member: Member) -> None:
+            try:
+                if (other := (await self._status_at(member.rpc, 0)).node) != member.node:
+                    failed[member.node] = f"node {other} answers at its address"
+            except NokvError as error:
+                failed[member.node] = error.message
+
+        await asyncio.gather(*map(greet, members))
+        return failed
 
     # ------------------------------------------------------------ further shards
 
@@ -427,7 +530,7 @@ class Admin:
                 if status.member == await self._number_of(node.node, shard):
                     return status
                 reason = f"node {node.node} still has its former part"
-            except Unavailable as error:
+            except (Unavailable, NotReady) as error:
                 reason = f"node {node.node} has not started its part yet: {error.message}"
             if not await waiting.pause(reason):
                 message = f"gave up after {timeout_s:g} s: {reason}"

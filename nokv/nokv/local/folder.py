@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, Unavailable
+from nokv.server.keyring import read_keyring
 
 FORMAT: Final = 1
 HOST: Final = "127.0.0.1"
@@ -139,9 +140,7 @@ class ClusterFolder:
     @property
     def token(self) -> str:
         """The admin secret, for administration."""
-        from nokv.server.datadir import read_identity
-
-        return read_identity(self.first_path / "data").cluster.worker_token
+        return read_keyring(self.first_path / "data").newest
 
     @property
     def present(self) -> list[NodePorts]:

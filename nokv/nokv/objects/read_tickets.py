@@ -24,7 +24,7 @@ _SEALED: Final = struct.Struct(">10Q")
 
 
 class Sealer:
-    """Makes and checks the tickets of a cluster. `secret` is the admin secret."""
+    """Makes and checks the tickets of the tokens that were created under one admin secret."""
 
     def __init__(self, secret: str) -> None:
         key = hashlib.sha256(b"nokv tickets\0" + secret.encode()).digest()

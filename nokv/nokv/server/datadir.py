@@ -42,6 +42,8 @@ SIGNER_FOLDER: Final = "signer"
 """Has only the socket of the signer's process."""
 REVOKED_FILE: Final = "revoked"
 """The revoked client certificates that the node knows (`net/revoked_file.py`)."""
+KEYRING_FILE: Final = "keyring"
+"""The admin secrets, once the first one has been replaced (`keyring.py`)."""
 REFUSAL_FILE: Final = "refusal"
 """In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05
@@ -77,7 +79,7 @@ class ClusterFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     volume: Volume
     """The volume and the location of file bodies, without credentials."""
     worker_token: Annotated[str, msgspec.Meta(min_length=32, max_length=128)]
-    """The token that authenticates workers and operators."""
+    """The admin secret when the node was initialised. `read_keyring` returns the present one."""
     members: tuple[MemberAddress, ...]
     """The initial members, sorted by node."""
     root_uid: Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 2)] = 0

@@ -44,3 +44,5 @@ class ClientsReply(Lenient, frozen=True, tag=190):
     """The number of revocations that the process enforces."""
     has_signer: bool
     """Whether it has passed connections to a signer. Asking any other signer would start it."""
+    secret_step: int = 0
+    """The `AdminSecrets.step` that the process enforces."""

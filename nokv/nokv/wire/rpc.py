@@ -21,6 +21,7 @@ from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
 from nokv.wire.clients import ClientsReply, ListClients
 from nokv.wire.codec import Codec
+from nokv.wire.keyring import FetchKeyring, KeyringReply
 
 PROTOCOL = 1
 
@@ -380,6 +381,7 @@ RequestBody = (
     | ReadLog
     | OpenImage
     | ListClients
+    | FetchKeyring
 )
 
 
@@ -766,6 +768,7 @@ ResponseBody = (
     | LogPage
     | ImageOpened
     | ClientsReply
+    | KeyringReply
     | ErrorReply
 )
 

@@ -1,7 +1,6 @@
 """One TCP connection between two nodes: TLS, frames and the handshake."""
 
 import asyncio
-import hmac
 import logging
 import socket
 import struct
@@ -33,6 +32,7 @@ class ConnectionOwner(Protocol):
 
     tls: PeerTls | None
     password: bytes
+    is_password: Callable[[bytes], bool]
     pass_on: Callable[[int, bytes], bool | None]
 
     @property
@@ -90,6 +90,8 @@ class Connection(asyncio.Protocol):
         self._certified: int | None = None
         # Closed or closing: no more frames are delivered.
         self._ended = False
+        self.password = b""
+        """The password that a peer has dialed with."""
         self.dialed = dialed
         self.purpose = purpose
         self.began_s = asyncio.get_running_loop().time()
@@ -203,7 +205,7 @@ class Connection(asyncio.Protocol):
             self._network.deliver(self, data)
             return
         if self.dialed is None:
-            data = _without_password(data, self._network.password)
+            data, self.password = _split_password(data, self._network)
         greeting = self._network.endpoint.greet(data)
         tls = self._network.tls
         if tls is not None and self._certified not in {None, tls.certified_as(greeting.node)}:
@@ -312,13 +314,13 @@ class Connection(asyncio.Protocol):
             self._timer.cancel()
 
 
-def _without_password(frame: bytes, password: bytes) -> bytes:
-    """Return the hello in a dialer's first frame. Raises HandshakeRefused."""
-    length = max(0, len(frame) - len(password))
-    if not hmac.compare_digest(frame[length:], password):
+def _split_password(frame: bytes, network: ConnectionOwner) -> tuple[bytes, bytes]:
+    """Return hello and password of a dialer's first frame. Raises HandshakeRefused."""
+    length = max(0, len(frame) - len(network.password))
+    if not network.is_password(frame[length:]):
         message = "the hello lacks the cluster's password: all nodes or none must require it"
         raise HandshakeRefused(message)
-    return frame[:length]
+    return frame[:length], frame[length:]
 
 
 def tune(sock: socket.socket) -> None:

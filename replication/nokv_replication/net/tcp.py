@@ -10,6 +10,7 @@
 """
 
 import asyncio
+import hmac
 import ipaddress
 import logging
 import socket
@@ -88,6 +89,10 @@ class TcpNetwork:
         self.tls = tls
         self.password = b""
         """Follows the hello of a node that dials. It keeps out other accounts of this machine."""
+        self.is_password: Callable[[bytes], bool] = lambda one: hmac.compare_digest(
+            one, self.password
+        )
+        """Checks the password of a dialer, which has the same length."""
         for address in (*filter(None, [listen]), *addresses.values()):
             self._check(address)
         self._listen = listen
@@ -169,6 +174,13 @@ class TcpNetwork:
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
         if self._server is not None:
             await self._server.wait_closed()
+
+    def set_password(self, password: bytes, is_password: Callable[[bytes], bool]) -> None:
+        """Use other passwords, and close the connections of those that are no longer accepted."""
+        self.password, self.is_password = password, is_password
+        for connection in (*self._raft.values(), *self._images.values()):
+            if connection.password and not is_password(connection.password):
+                asyncio.get_running_loop().call_soon(connection.close)  # not within a step
 
     def set_peers(self, peers: dict[int, str]) -> None:
         """Dial these peers from now on (`Network`); unusable addresses are logged and skipped."""

@@ -15,7 +15,9 @@ from nokv.admin.start import Wanted
 from nokv.errors import TokenRefused
 from nokv.fsspec import NokvFileSystem
 from nokv.server.datadir import ClusterFile
+from nokv.types.admin_secrets import UNCHANGED
 from nokv.types.values import Caller, Volume
+from nokv.wire.keyring import FetchKeyring, KeyringReply
 from nokv.wire.secret import TokenFile, hello_with
 
 __all__ = ["confirming_often"]
@@ -82,6 +84,8 @@ def test_no_record_shows_its_token() -> None:
         TokenFile("/token", secret, secret),
         hello_with(secret.encode(), "", ""),
         ClusterFile(cluster="c", volume=sample(Volume), worker_token=secret, members=()),
+        FetchKeyring(secret),
+        KeyringReply(UNCHANGED, (secret,)),
         Wanted._make(("c", secret, (), None, "", False)),
     )
     assert "s3cr3t" not in repr(records)

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from nokv.types import (
+    admin_secrets,
     certificates,
     commands,
     copies,
@@ -43,7 +44,7 @@ from nokv.types import (
     watch,
     write_back,
 )
-from nokv.wire import clients, rpc
+from nokv.wire import clients, keyring, rpc
 
 MODULES = (
     *(
@@ -62,7 +63,7 @@ MODULES = (
         delegations,
         write_back,
     ),
-    *(damage, inline, certificates, clients),
+    *(damage, inline, certificates, clients, admin_secrets, keyring),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

@@ -35,7 +35,7 @@ def _point(subject: str, holds: object, text: str, advice: str) -> Finding:
 
 
 def _of_node(config: NodeConfig, folder: Path) -> Iterator[Finding]:
-    from nokv.server.datadir import IDENTITY_FILE
+    from nokv.server.datadir import IDENTITY_FILE, KEYRING_FILE
 
     for subject, is_on, setting in (
         ("TLS", config.tls.enabled, "[tls]"),
@@ -50,7 +50,7 @@ def _of_node(config: NodeConfig, folder: Path) -> Iterator[Finding]:
     text = f"{data} is {'not ' * is_own}on the root filesystem"
     yield _point("own disk", is_own, text, "stop the node, and move it to a disk of its own")
 
-    private = (data / IDENTITY_FILE, folder / "environment")
+    private = (data / IDENTITY_FILE, data / KEYRING_FILE, folder / "environment")
     flaws = [f"all users may read {one}" for one in private if _is_public(one)]
     places = dict.fromkeys([folder, Path(config.tls.ca).parent if config.tls.ca else folder])
     strays = [place / name for place in places for name in ("ca.key", "join.json")]

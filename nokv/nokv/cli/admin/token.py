@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import argparse
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
+from nokv.cli.admin.token_rotate import add_rotate
 from nokv.cli.arguments import add_action, add_flag, count, duration_ns, set_command
-from nokv.cli.connection import add_config, admin_secret, set_for_operators, with_client
+from nokv.cli.connection import (
+    add_config,
+    admin_secret,
+    config_path,
+    set_for_operators,
+    with_client,
+)
 from nokv.cli.paths import READ
-from nokv.errors import NotFound, UsageError, quoted
+from nokv.errors import NokvError, NotFound, UsageError, quoted
+from nokv.types.tokens import hash_secret
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -93,6 +102,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     own.epilog = "With it in NOKV_TOKEN, all commands work where [auth] required is set."
     add_config(own)
     own.set_defaults(run=_print_clusters)
+    add_rotate(actions)
 
 
 def _expires_s(text: str) -> float | None:
@@ -186,7 +196,16 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 def _print_clusters(options: argparse.Namespace) -> int:
-    print(admin_secret(options))
+    secret = admin_secret(options)
+    # NOKV_TOKEN may still have a former secret of this machine's node.
+    with suppress(NokvError, ModuleNotFoundError):
+        settings = config_path(options.config)
+        from nokv.server.config import load
+        from nokv.server.keyring import read_keyring
+
+        keyring = read_keyring(load(settings).data_dir)
+        secret = keyring.newest if keyring.is_known(hash_secret(secret)) else secret
+    print(secret)
     return 0
 
 

@@ -63,6 +63,7 @@ class Answer:
     shard: int
     error: str = ""
     revoked: int = 0
+    secret_step: int = 0
     rows: list[Connected] = field(default_factory=list)
 
     @property
@@ -95,7 +96,7 @@ async def ask_all(
             is_old = isinstance(error, BadRequest)
             one.error = "it is too old to list its clients" if is_old else error.message
             return
-        one.revoked = last.revoked
+        one.revoked, one.secret_step = last.revoked, last.secret_step
         if last.has_signer and not one.shard:
             await ask(Answer(one.node, one.address, SIGNER))
 

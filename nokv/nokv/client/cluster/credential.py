@@ -8,7 +8,7 @@ from typing import Final
 
 from nokv.errors import NokvError, NotReady, Remedy, TokenRefused
 from nokv.wire.connection import RpcConnection
-from nokv.wire.secret import TokenFile, is_scoped
+from nokv.wire.secret import TokenFile
 
 
 class Credential:
@@ -43,7 +43,7 @@ class Credential:
 
     def note(self, secret: bytes, error: NokvError) -> NokvError:
         """Record why a connection with this secret has ended. Return the error for its caller."""
-        if not (isinstance(error, TokenRefused) and is_scoped(secret)):
+        if not (isinstance(error, TokenRefused) and secret):
             return error
         if error.remedy is Remedy.NEW_CERTIFICATE:  # its files may hold another one
             return error

@@ -154,7 +154,7 @@ class DatasetFiles:
         shard = shard_of(self._snapshot.version)
 
         async def read(one: Group) -> None:
-            with suppress(PermissionDenied):  # a new admin secret voids all tickets
+            with suppress(PermissionDenied):  # an edited `node.json` voids all tickets
                 found = await read_group(fs.core, one._replace(shard=shard))
                 for file, data in zip(one.files, found, strict=True):
                     if data is not None:

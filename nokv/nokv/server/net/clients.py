@@ -9,6 +9,7 @@ from itertools import count, islice
 from typing import Any, Final, Protocol
 
 from nokv.errors import InvalidArgument, NokvError, Remedy, TokenRefused
+from nokv.types.admin_secrets import AdminSecrets
 from nokv.types.certificates import plain_serial
 from nokv.types.values import Caller
 from nokv.wire.clients import ClientsReply, Connected, ListClients
@@ -109,7 +110,7 @@ class Clients:
             hint = "connect with another one; on a node, unset NOKV_TLS_* and use --config"
             raise InvalidArgument(message, revoked[0], hint=hint)
 
-    def page(self, request: ListClients, asking: Peer) -> ClientsReply:
+    def page(self, request: ListClients, asking: Peer, secrets: AdminSecrets) -> ClientsReply:
         """Answer `ListClients`."""
         now_s = self._now_s()
         rows = (
@@ -119,7 +120,7 @@ class Clients:
             if client.role != Role.WORKER and peer.greeted and peer is not asking
         )
         page = tuple(islice(rows, CLIENTS_A_PAGE))
-        return ClientsReply(page, any(rows), len(self.revoked), self.has_signer)
+        return ClientsReply(page, any(rows), len(self.revoked), self.has_signer, secrets.step)
 
 
 def _row(peer: Peer, client: _Client, now_s: float) -> Connected:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Final, TypeVar
 
+from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.keyring import read_keyring
 from nokv.server.net.token_auth import TRUST_S
+from nokv.types.admin_secrets import AdminSecrets, GetAdminSecrets
 from nokv.types.reads import Read
 from nokv.types.tokens import GetTokens, TokensReply
 from nokv.types.values import Caller
@@ -21,17 +25,27 @@ CALL_S: Final = 4.0
 V = TypeVar("V")
 
 
+def worker_hello(config: NodeConfig, identity: NodeFile, agent: str) -> Hello:
+    """Return the hello of one of a node's own processes. Raises DataDirectoryError."""
+    cluster, secret = identity.cluster, read_keyring(config.data_dir, identity).current.encode()
+    return Hello(PROTOCOL, cluster.cluster, cluster.volume.volume, Role.WORKER, secret, agent)
+
+
 class OwnNode:
     """Connects to a shard at its first use, with the admin secret. Methods raise NokvError."""
 
     def __init__(
-        self, address: str, identity: NodeFile, tls: Callable[[], ssl.SSLContext | None], agent: str
+        self,
+        config: NodeConfig,
+        identity: NodeFile,
+        tls: Callable[[], ssl.SSLContext | None],
+        agent: str,
     ) -> None:
-        cluster = identity.cluster
-        token = cluster.worker_token.encode()
-        self._hello = Hello(PROTOCOL, cluster.cluster, "", Role.WORKER, token, agent)
-        self._address = address
+        self._hello = partial(worker_hello, config, identity, agent)
+        self._address = config.rpc.listen
         self._tls = tls
+        self.has_read = False
+        """Whether a read has succeeded, which shows that the node has caught up."""
         self._connections: dict[int, RpcConnection] = {}
         self._opening: dict[int, asyncio.Lock] = {}
 
@@ -39,11 +53,16 @@ class OwnNode:
         """Run a linearizable read."""
         connection = await self._connection(shard)
         reply = await connection.call(Query(Caller(), request), timeout_s=timeout_s)
+        self.has_read = True
         return expect(expect(reply, QueryReply).value, kind)
 
     async def tokens(self, ids: tuple[int, ...]) -> TokensReply:
         """Read tokens from shard 0 (`nokv.server.net.token_auth.Ask`)."""
         return await self.read(0, GetTokens(ids), TokensReply, TRUST_S)
+
+    async def admin_secrets(self) -> AdminSecrets:
+        """Read the hashes of the admin secrets from shard 0."""
+        return await self.read(0, GetAdminSecrets(), AdminSecrets)
 
     async def leads(self, shard: int) -> bool:
         """Return whether this node leads a shard."""
@@ -61,6 +80,6 @@ class OwnNode:
             found = self._connections.get(shard)
             if found is None or found.closed:
                 found = self._connections[shard] = await RpcConnection.connect(
-                    self._address, self._hello, timeout_s=CALL_S, shard=shard, tls=self._tls()
+                    self._address, self._hello(), timeout_s=CALL_S, shard=shard, tls=self._tls()
                 )
             return found

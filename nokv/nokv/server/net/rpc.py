@@ -36,7 +36,9 @@ from nokv.errors import (
     WrongShard,
 )
 from nokv.monitoring.exposition import Histogram
+from nokv.objects.read_tickets import Sealer
 from nokv.server.config import RpcConfig
+from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.clients import Clients, Rate
 from nokv.server.net.deadlines import Deadlines
 from nokv.server.net.descriptors import limits
@@ -191,10 +193,13 @@ class RpcServer:
         now_s: Callable[[], float] = time.monotonic,
         shard: int = 0,
         tokens: Tokens | None = None,
+        admins: AdminAuth | None = None,
     ) -> None:
         self.now_s: Final = now_s
         self.tokens: Final = tokens
         """Admits the connections that show a token; None: the server refuses them."""
+        self.admins: Final = admins
+        """Checks admin secrets; None: the handler must do that."""
         self.clients = Clients(now_s)
         self.shares: Shares | None = None
         """Limits the time for the requests of each token; None: nothing does."""
@@ -304,6 +309,8 @@ class RpcServer:
             connection.end()
         if self.tokens is not None:
             await self.tokens.close()
+        if self.admins is not None:
+            await self.admins.close()
 
     # ------------------------------------------------------------ output
 
@@ -360,8 +367,8 @@ class Connection(asyncio.Protocol):
         "_calls",
         "_first",
         "_greeting",
+        "_held",
         "_hello_due_s",
-        "_identity",
         "_is_dismissed",
         "_output",
         "_parser",
@@ -373,9 +380,11 @@ class Connection(asyncio.Protocol):
         "_use",
         "_writing_paused",
         "caller",
+        "certified",
         "greeted",
         "rate",
         "role",
+        "sealer",
     )
 
     def __init__(self, server: RpcServer, first: bytes = b"") -> None:
@@ -398,13 +407,17 @@ class Connection(asyncio.Protocol):
         """Whether a hello was accepted."""
         self.role: int = Role.CLIENT
         self.rate = Rate(server.now_s())
-        self._identity: Identity | None = None
+        self.certified: Identity | None = None
         """The identity in the client's certificate; None without one."""
         self.caller: Caller | None = None
         """The caller of the connection's token; None without one."""
+        self.sealer: Sealer | None = None
+        """Makes and checks the tickets of that token."""
         self._use: Use | None = None
         self._greeting: tuple[int, HelloReply] | None = None
-        """The id of the hello and its answer, while the token is looked up."""
+        """The id of the hello and its answer, while the token or secret is looked up."""
+        self._held: int | None = None
+        """The id of a request that waits for the confirmation of the admin secret."""
         self._is_dismissed = False
 
     # ------------------------------------------------------------ asyncio.Protocol
@@ -436,13 +449,13 @@ class Connection(asyncio.Protocol):
         if certificate is None:
             return True  # its hello needs a token
         try:
-            self._identity = identity_of(certificate)
+            self.certified = identity_of(certificate)
         except Forbidden as error:
             log.warning("closed a connection: %s", error.message)
             return False
-        if self._identity.cluster == tls.cluster:
+        if self.certified.cluster == tls.cluster:
             return True
-        log.warning("closed a connection: %s is not of this cluster", self._identity.uri)
+        log.warning("closed a connection: %s is not of this cluster", self.certified.uri)
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
@@ -462,6 +475,8 @@ class Connection(asyncio.Protocol):
         server.clients.leave(self)
         if server.tokens is not None:
             server.tokens.leave(self, self._use)
+        if server.admins is not None:
+            server.admins.leave(self)
         for call in self._calls:
             call.open = False
             server.deadlines.remove(call, call.deadline_s)
@@ -495,7 +510,7 @@ class Connection(asyncio.Protocol):
             return
         strangers = self._server.strangers
         try:
-            if self in strangers and self._server.tls is not None and self._identity is None:
+            if self in strangers and self._server.tls is not None and self.certified is None:
                 strangers[self] += len(data)
                 if strangers[self] > STRANGER_BYTES_MAX:
                     raise TooLarge("the hello is too large")
@@ -521,6 +536,7 @@ class Connection(asyncio.Protocol):
             len(self._calls) < self._server.config.requests_per_connection_max
             and not self._writing_paused
             and self._greeting is None
+            and self._held is None
         )
 
     def _take(self) -> None:
@@ -585,6 +601,10 @@ class Connection(asyncio.Protocol):
         if self._use is not None and self._use.until_s <= now_s:
             self.suspend(unconfirmed())
             self._send(request.id, error_reply(unconfirmed()))
+            return
+        if self.role == Role.ADMIN and server.admins and not server.admins.may_send(self, body):
+            self._held = request.id
+            self._backlog.appendleft(data)
             return
         if isinstance(body, Ping):
             self._send(request.id, _PONG)
@@ -694,6 +714,7 @@ class Connection(asyncio.Protocol):
             server.clients.enter(self, hello, self._transport)
             reply = server.handler.hello(hello)
             self._check_credentials(hello)
+            is_admitted = self._enter_admin(hello)
         except NokvError as error:
             if isinstance(error, TokenRefused) and server.tokens is not None:
                 server.tokens.refused_total += 1
@@ -701,18 +722,30 @@ class Connection(asyncio.Protocol):
             return
         if server.requires_auth or server.tls is not None:
             reply = replace(reply, requires_auth=True)
-        if is_scoped(hello.token):
+        self._greeting, self.role = (request.id, reply), hello.role
+        if hello.role == Role.CLIENT and is_scoped(hello.token):
             assert server.tokens is not None
-            self._greeting = request.id, reply
             server.tokens.enter(self, hello.token)
-            return
-        self.greeted = True
-        self.role = hello.role
-        self._send(request.id, reply)
+        elif is_admitted:
+            self.confirmed()
+
+    def _enter_admin(self, hello: Hello) -> bool:
+        """Return False if a hello must wait for the confirmation of its admin secret."""
+        admins = self._server.admins
+        if admins is None or hello.role == Role.CLIENT:
+            return True
+        return admins.enter(self, hello, has_certificate=self.certified is not None)
+
+    def confirmed(self) -> None:
+        """Answer the hello of a client without a token, or go on with its requests."""
+        if self._greeting is not None:
+            self._send(*self._greeting)
+        self._greeting, self._held, self.greeted = None, None, True
+        self._take_soon()
 
     def _check_credentials(self, hello: Hello) -> None:
-        """Raise Forbidden unless a hello has enough. The handler checks the admin secret."""
-        server, certified = self._server, self._identity
+        """Raise Forbidden unless a hello has enough, apart from the right admin secret."""
+        server, certified = self._server, self.certified
         if hello.role == Role.WORKER and server.tls is not None:
             if certified is None or certified.kind != "node":
                 shown = "the client has" if certified is None else f"{certified.uri} is"
@@ -727,11 +760,17 @@ class Connection(asyncio.Protocol):
             if server.requires_auth:
                 raise TokenRefused("this cluster requires a token", hint=hint)
 
-    def admit(self, use: Use, caller: Caller) -> None:
+    def admit(self, use: Use, caller: Caller, sealed_by: bytes) -> None:
         """Answer the hello, and serve the connection as a token."""
         assert self._greeting is not None
+        self._use = use
+        if (admins := self._server.admins) is not None:
+            self.sealer = admins.sealer(sealed_by)
+            if self.sealer is None:
+                self.dismiss(NotReady("this node has not got all admin secrets from the others"))
+                return
         (number, reply), self._greeting = self._greeting, None
-        self._use, self.caller, self.greeted = use, caller, True
+        self.caller, self.greeted = caller, True
         reply = replace(reply, caller=caller, token_clients=use.limits.clients)
         self._send(number, replace(reply, token_end_ns=use.token.until_cluster_ns))
         self._take_soon()
@@ -749,7 +788,8 @@ class Connection(asyncio.Protocol):
         self._is_dismissed = True
         self._server.connections.discard(self)
         self._drop_all()
-        self._send(number if self._greeting is None else self._greeting[0], error_reply(error))
+        waiting = self._held if self._greeting is None else self._greeting[0]
+        self._send(number if waiting is None else waiting, error_reply(error))
         self.end()
 
     def _refuse_bytes(self, data: bytes, error: BadRequest) -> None:

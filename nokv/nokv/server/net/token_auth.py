@@ -46,7 +46,7 @@ LimitsOf = Callable[[Caller], TokenLimits]
 class Holder(Protocol):
     """A connection that has shown a secret (`nokv.server.net.rpc.Connection`)."""
 
-    def admit(self, use: Use, caller: Caller) -> None:
+    def admit(self, use: Use, caller: Caller, sealed_by: bytes) -> None:
         """Answer the hello, and serve the connection as this caller while the token lasts."""
         ...
 
@@ -180,12 +180,12 @@ class Tokens:
                     self.refused_total += 1
                     holder.dismiss(_refusal(token))
                 else:
-                    limits = dict(reply.limits).get(id_of(token.digest), NO_LIMITS)
-                    self._admit(holder, token, first, until_s, limits)
+                    self._admit(holder, token, first, until_s, reply)
 
     def _admit(
-        self, holder: Holder, token: Token, first: Token, until_s: float, limits: TokenLimits
+        self, holder: Holder, token: Token, first: Token, until_s: float, reply: TokensReply
     ) -> None:
+        limits = dict(reply.limits).get(id_of(token.digest), NO_LIMITS)
         use = self._uses.setdefault(id_of(token.digest), Use(token, until_s, limits))
         self._by_name[token.name] = use
         use.token, use.until_s = token, max(use.until_s, until_s)
@@ -195,7 +195,8 @@ class Tokens:
             holder.dismiss(Overloaded(message, hint=hint))
             return
         use.holders.add(holder)
-        holder.admit(use, _caller(token, first))
+        sealed_by = reply.sealed_by[reply.rows.index(first)] if reply.sealed_by else b""
+        holder.admit(use, _caller(token, first), sealed_by)
         if self._confirming is None or self._confirming.done():
             self._confirming = asyncio.create_task(self._confirm_all(), name="tokens-confirm")
         self._end_lapsed()

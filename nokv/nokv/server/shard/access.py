@@ -20,6 +20,7 @@ from nokv.types.values import Caller
 from nokv.wire import rpc
 from nokv.wire.clients import ListClients
 from nokv.wire.codec import command_codec
+from nokv.wire.keyring import FetchKeyring
 
 
 class Sender(IntEnum):
@@ -50,6 +51,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.SignReads: Sender.TOKEN,
     rpc.PutObject: Sender.TOKEN,
     rpc.MakeDigest: Sender.CLIENT,
+    FetchKeyring: Sender.CLIENT,  # with a member's certificate
     rpc.AddMember: Sender.OPERATOR,
     rpc.PromoteMember: Sender.OPERATOR,
     rpc.RemoveMember: Sender.OPERATOR,

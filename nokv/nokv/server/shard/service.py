@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -29,10 +28,11 @@ from nokv.errors import (
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
-from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
+from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.clients import Clients
 from nokv.server.net.fair_share import Share, Shares
+from nokv.server.net.keyring_exchange import answer_fetch, is_member
 from nokv.server.net.rpc import Call
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
 from nokv.server.net.turns import Turns
@@ -52,6 +52,7 @@ from nokv.server.shard.route_changes import WayChanges
 from nokv.server.shard.session_expiry import SessionAges
 from nokv.server.shard.streaming import Streaming
 from nokv.server.shard.watches.streams import Watches
+from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
@@ -72,6 +73,7 @@ from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
 from nokv.wire.clients import ListClients
 from nokv.wire.codec import decode_command
+from nokv.wire.keyring import FetchKeyring
 from nokv.wire.rpc import (
     PROTOCOL,
     RENEWAL_WAIT_S,
@@ -197,6 +199,7 @@ class Service:
         group: Group,
         port: MachinePort,
         identity: NodeFile,
+        admins: AdminAuth,
         membership: Membership,
         duties: LeaderDuties,
         ages: SessionAges,
@@ -212,7 +215,7 @@ class Service:
         limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
     ) -> None:
         self._shard = shard
-        self._sealer = Sealer(identity.cluster.worker_token)
+        self._admins = admins
         self._group = group
         self._port = port
         self._machine = port.machine
@@ -273,10 +276,7 @@ class Service:
     # ------------------------------------------------------------ hello
 
     def hello(self, hello: Hello) -> HelloReply:
-        """Check that the client means this cluster.
-
-        Workers and operators must send the admin secret.
-        """
+        """Check that the client means this cluster."""
         cluster = self._identity.cluster
         if hello.protocol != PROTOCOL:
             message = f"protocol {hello.protocol}; this node speaks {PROTOCOL}"
@@ -288,16 +288,6 @@ class Service:
         roles = (Role.CLIENT, Role.WORKER, Role.ADMIN)
         if hello.role not in roles or len(hello.agent) > AGENT_CHARACTERS_MAX:
             raise BadRequest("the hello has an unknown role or a name that is too long")
-        if hello.role != Role.CLIENT:
-            token = cluster.worker_token.encode()
-            if not hmac.compare_digest(hello.token, token):
-                message = "the admin secret or token is wrong: mistyped, or of another cluster"
-                hint = (
-                    "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
-                    " or DIR/node-1/node.toml after nokv up --dir DIR; to reach the cluster of"
-                    " --config instead, unset NOKV_CLUSTER"
-                )
-                raise Forbidden(message, hint=hint)
         return self._greeting()
 
     def news(self) -> HelloReply | None:
@@ -352,7 +342,9 @@ class Service:
         elif isinstance(body, Status):
             call.answer(self.status() if caller is None else public_status(self.status()))
         elif isinstance(body, ListClients):
-            call.answer(self.clients.page(body, call.connection))
+            call.answer(self.clients.page(body, call.connection, self._admins.keyring.record))
+        elif isinstance(body, FetchKeyring):
+            self._give_keyring(call, body)
         elif isinstance(body, MakeDigest):
             self._make_digest(call, body)
         elif isinstance(body, OpenBackup | ReadBackup | CloseBackup):
@@ -375,6 +367,17 @@ class Service:
             raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
+
+    def _give_keyring(self, call: Call, body: FetchKeyring) -> None:
+        if self._admins.has_tls:
+            is_allowed = is_member(call.connection.certified, self._membership.addresses())
+        else:
+            is_allowed = call.role == Role.ADMIN
+        if self._shard or not is_allowed:
+            raise Forbidden("FetchKeyring is for the members of the cluster")
+        if self._machine.admin_secrets().step < self._admins.keyring.record.step:
+            raise NotReady("this node may not know yet which members were removed")
+        call.answer(answer_fetch(self._admins.keyring, body))
 
     # ------------------------------------------------------------ backups
 
@@ -528,6 +531,8 @@ class Service:
             raise for_operators(type(op).__name__)
         if isinstance(op, RevokeCertificate):
             self.clients.check_other(call.connection, (op.name, op.serial))
+        if isinstance(op, BeginSecretChange | FinishSecretChange):
+            self._admins.check_change(op)
         if isinstance(op, AfterCopy):
             # A token must not shift the timestamps of other users.
             ahead_ns = CLOCKS_APART_NS if call.connection.caller is None else 10**9
@@ -629,8 +634,8 @@ class Service:
             read = query.read
             if type(value) is VolumeReply:
                 value = self._with_key(value)
-            if query.caller.grant is not None:
-                value = with_tickets(self._sealer, query.caller.token, self._shard, value)
+            if (sealer := call.connection.sealer) is not None:
+                value = with_tickets(sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
                 self.lock_waits.park(call, read, version, self._now_s())
             else:
@@ -780,7 +785,9 @@ class Service:
             )
             for peer in status.peers
         )
-        problems = self._store_problem, self.streaming.problem(), naming_nodes(status.problem)
+        problems = [self._store_problem, self.streaming.problem(), naming_nodes(status.problem)]
+        if status.leads and not self._shard and self._admins.keyring.record.pending:
+            problems.insert(0, "two admin secrets are valid until: nokv token rotate --finish")
         not_ready = self.not_ready()
         return StatusReply(
             node=node_of(status.node),

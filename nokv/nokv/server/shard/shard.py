@@ -8,12 +8,12 @@ recovers it.
 from __future__ import annotations
 
 import asyncio
-import hmac
 import importlib.metadata
 import logging
 import os
 import random
 import socket
+import ssl
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -42,12 +42,15 @@ from nokv.server.datadir import (
     replication_identity,
     state_path,
 )
+from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.handoff import HandoffReceiver, HandoffSender, Port, report
+from nokv.server.net.keyring_exchange import complete_keyring
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.revoked_file import RevokedFile
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.backups import BackupImages
+from nokv.server.shard.credential_reads import read_confirmed, read_tokens
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes
 from nokv.server.shard.gc_requests import GcRequests
@@ -57,7 +60,6 @@ from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Membership, PeerNetwork, configured_members
 from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.session_expiry import SessionAges
-from nokv.server.shard.token_reads import read_here
 from nokv.server.shard.watches.streams import Watches
 from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.machine import StateMachine
@@ -128,6 +130,8 @@ class Shard:
     """Whether the node's certificate has expired."""
     _retiring: asyncio.Task[bool] | None = None
     """The hand-over after that. There is only one, because all certificates may have expired."""
+    _fetching: asyncio.Task[None] | None = None
+    """Gets the admin secrets that the node has missed."""
 
     def __init__(
         self,
@@ -177,7 +181,6 @@ class Shard:
                 tls=None if self.tls is None else self.tls.peers(shard),
             )
             self.network.overriding = {node: peers[node] for node in overriding}
-            self.network.password = self._password()
             self.group: Final = Group(
                 identity=replication_identity(self.identity, shard),
                 addresses=founders,
@@ -207,7 +210,10 @@ class Shard:
         """
         self.role = Role.FOLLOWER
         self.stopping = False
+        self._own_node = OwnNode(config, self.identity, self._client_tls, "nokv shard")
         self.tokens: Final = self._make_tokens()
+        self.admins: Final = self._make_admins()
+        self._use_keyring()
         self.service: Final = self._make_service()
         self.driver: Final = Driver(self.group, self.network)
         self.rpc: Final = self._make_rpc()
@@ -223,7 +229,7 @@ class Shard:
                 self.port,
                 self._rng,
                 self.now_s,
-                lambda: self.service.freshness.age_ms() < float("inf"),
+                self._has_caught_up,
                 on_hosted,
             )
         )
@@ -231,12 +237,6 @@ class Shard:
         self._taking: set[asyncio.Task[None]] = set()
         self._rounds = 0
         self._timers: list[asyncio.TimerHandle] = []
-
-    def _password(self) -> bytes:
-        """Return what peers must send if the node requires tokens, and has no TLS to check them."""
-        if not self.config.auth.required or self.tls is not None:
-            return b""
-        return hmac.digest(self.identity.cluster.worker_token.encode(), b"peers", "sha256")
 
     def _open_handoff_sender(self, data_dir: Path, start_signer: Callable[[], None]) -> None:
         """Pass connections on to the node's other processes."""
@@ -254,27 +254,62 @@ class Shard:
         self.rpc.pass_on = pass_on
         self.rpc.refusal = partial(refusal, data_dir)
 
+    def _client_tls(self) -> ssl.SSLContext | None:
+        return self.tls and self.tls.client
+
     def _make_tokens(self) -> Tokens:
-        config, shard = self.config, self.number
-        self._own_node = OwnNode(
-            config.rpc.listen, self.identity, lambda: self.tls and self.tls.client, "nokv shard"
-        )
-        ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
-        return Tokens(ask, self.now_s, config.auth.clients_max)
+        ask = self._own_node.tokens if self.number else partial(read_tokens, self.group, self.port)
+        return Tokens(ask, self.now_s, self.config.auth.clients_max)
+
+    def _make_admins(self) -> AdminAuth:
+        here = partial(read_confirmed, self.group, self.port.machine.admin_secrets)
+        ask = self._own_node.admin_secrets if self.number else here
+        data_dir, has_tls = Path(self.config.data_dir), self.tls is not None
+        admins = AdminAuth(data_dir, self.identity, ask, is_writer=not self.number, has_tls=has_tls)
+        admins.on_change = self._use_keyring
+        admins.is_behind = lambda: self.port.volume is not None and not self._has_caught_up()
+        return admins
+
+    def _has_caught_up(self) -> bool:
+        """Return whether a leader has confirmed the state since the process started."""
+        return self.service.freshness.age_ms() < float("inf")
+
+    def _use_keyring(self) -> None:
+        """Set the password of peers that have no TLS, and fetch the secrets that are missing."""
+        keyring = self.admins.keyring
+        if self.config.auth.required and self.tls is None:
+            self.network.set_password(keyring.peer_password, keyring.is_peer_password)
+        if (
+            self.number
+            or keyring.is_complete
+            or not (self._fetching is None or self._fetching.done())
+        ):
+            return
+
+        def others() -> list[str]:
+            return [at for n, at in self.membership.addresses().items() if n != self.identity.node]
+
+        cluster = self.identity.cluster.cluster
+        fetching = complete_keyring(self.admins, cluster, others, self._client_tls)
+        self._fetching = self._loop.create_task(fetching)
 
     def _make_rpc(self) -> RpcServer:
         config, shard = self.config, self.number
-        server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
+        server = RpcServer(
+            config.rpc, self.service, self.tls, self.now_s, shard, self.tokens, self.admins
+        )
         server.shares = self.port.shares = self.watches.shares = self.service.shares
         server.clients = self.service.clients
         self._revoked = RevokedFile(Path(config.data_dir), server.clients)
-        self._follow_revocations()
+        self._follow_credentials()
         server.requires_auth = config.auth.required
         return server
 
-    def _follow_revocations(self) -> None:
+    def _follow_credentials(self) -> None:
         if not self.number:
             self._revoked.follow(self.port.machine.revocations)
+            if (record := self.port.machine.admin_secrets()).step > self.admins.keyring.record.step:
+                self.admins.learn(record)
 
     def _make_service(self) -> Service:
         machine = self.port.machine
@@ -304,6 +339,7 @@ class Shard:
             group=self.group,
             port=self.port,
             identity=self.identity,
+            admins=self.admins,
             membership=self.membership,
             duties=self.duties,
             ages=ages,
@@ -341,6 +377,7 @@ class Shard:
         """
         await self.driver.start()
         self._revoked.watch()
+        self.admins.watch()
         address = self.config.rpc.listen
         if self.number:
             self._open_handoff_receiver()
@@ -394,6 +431,8 @@ class Shard:
             return self.service.gc.gone
         if silence := self.service.silence():
             return silence
+        if not self.admins.keyring.has_current:
+            return "it has not got the new admin secret from another node yet"
         problem = naming_nodes(self.group.status().problem)
         age_ms = self.service.freshness.age_ms()
         if age_ms <= self.config.http.ready_lag_ms and self.port.volume is not None:
@@ -426,6 +465,11 @@ class Shard:
     async def close(self) -> None:
         """Commit the state and close the data directory."""
         self._revoked.close()
+        await self.admins.close()
+        self.admins.on_change = lambda: None
+        if self._fetching is not None:
+            self._fetching.cancel()
+            await asyncio.gather(self._fetching, return_exceptions=True)
         for timer in self._timers:
             timer.cancel()
         if self._handoff is not None:
@@ -515,7 +559,7 @@ class Shard:
         self.backups.close_all()
         self.service.streaming.images.close_all()
         self.digests.state_replaced()
-        self._follow_revocations()
+        self._follow_credentials()
         self.watches.state_replaced()
         self._loop.call_soon(self.service.read_turns.resume)
         position = machine.applied()
@@ -524,7 +568,7 @@ class Shard:
 
     def applied(self) -> None:
         """Wake watches, holders of recalled directories and waiting reads after each entry."""
-        self._follow_revocations()
+        self._follow_credentials()
         self.watches.applied()
         self.service.streaming.applied()
         self.service.recalls.applied()

@@ -27,6 +27,7 @@ from nokv.objects.stores.open import open_plain
 from nokv.server import logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import SIGNER_FOLDER, NodeFile, read_identity
+from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.handoff import HandoffReceiver, Port
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.revoked_file import RevokedFile
@@ -50,15 +51,19 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     volume = identity.cluster.volume
-    node = OwnNode(config.rpc.listen, identity, tls.client, "nokv signer")
+    node = OwnNode(config, identity, tls.client, "nokv signer")
     ask = partial(node.read, 0, GetVolume(), VolumeReply)
     plain = open_plain(volume, kms_key=identity.cluster.kms_key or "", ask=ask)
     store = SignerStore(plain, volume.volume, config.worker.grace_ms / 1000)
     tokens = Tokens(node.tokens, time.monotonic, config.auth.clients_max)
-    service = SignerService(config, identity, store, node)
-    server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens)
+    data_dir, has_tls = Path(config.data_dir), tls.tls is not None
+    admins = AdminAuth(data_dir, identity, node.admin_secrets, is_writer=False, has_tls=has_tls)
+    admins.is_behind = lambda: not node.has_read
+    admins.watch()
+    service = SignerService(config, identity, store, node, admins)
+    server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens, admins)
     server.clients = service.clients
-    revoked = RevokedFile(Path(config.data_dir), server.clients)
+    revoked = RevokedFile(data_dir, server.clients)
     revoked.watch()
     taking: set[asyncio.Task[None]] = set()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -27,6 +26,7 @@ from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.read_tickets import Sealer, covered
 from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.clients import Clients
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import Call
@@ -74,7 +74,12 @@ class SignerService:
     """The `Handler` of the signer's connections. It serves tokens, and lists them to operators."""
 
     def __init__(
-        self, config: NodeConfig, identity: NodeFile, store: SignerStore, node: OwnNode
+        self,
+        config: NodeConfig,
+        identity: NodeFile,
+        store: SignerStore,
+        node: OwnNode,
+        admins: AdminAuth,
     ) -> None:
         self.clients: Final = Clients(time.monotonic)
         self._identity = identity
@@ -82,7 +87,7 @@ class SignerService:
         self._store = store
         self._node = node
         self._foreign = SignerSources(node)
-        self._sealer = Sealer(identity.cluster.worker_token)
+        self._admins = admins
         self._uploads = Uploads(
             lambda shard, request: node.read(shard, request, SessionsReply),
             lambda shard, request: node.read(shard, request, NamedReply),
@@ -103,9 +108,7 @@ class SignerService:
         cluster = self._identity.cluster.cluster
         if hello.protocol != PROTOCOL or hello.cluster not in ("", cluster):
             raise WrongCluster(f"this is cluster {cluster}, with protocol {PROTOCOL}")
-        secret = self._identity.cluster.worker_token.encode()
-        is_operator = hello.role == Role.ADMIN and hmac.compare_digest(hello.token, secret)
-        if not is_operator and (hello.role != Role.CLIENT or not is_scoped(hello.token)):
+        if hello.role != Role.ADMIN and (hello.role != Role.CLIENT or not is_scoped(hello.token)):
             raise Forbidden("the signer serves only tokens")
         return HelloReply(PROTOCOL, cluster, node_of(self._identity.node), "", (), None)
 
@@ -114,7 +117,7 @@ class SignerService:
         if call.connection.caller is None:
             if not isinstance(body, ListClients):
                 raise Forbidden("the signer serves only tokens")
-            call.answer(self.clients.page(body, call.connection))
+            call.answer(self.clients.page(body, call.connection, self._admins.keyring.record))
             return
         if not isinstance(body, _Request):
             raise BadRequest(f"the signer does not answer {type(body).__name__}")
@@ -172,9 +175,9 @@ class SignerService:
             for one in body.reads:
                 try:
                     if isinstance(one, GetObject):
-                        addresses.append(self._address(token, one))
+                        addresses.append(self._address(call, token, one))
                     else:
-                        addresses.append(await self._foreign_address(token, one))
+                        addresses.append(await self._foreign_address(call, token, one))
                 except NokvError:
                     addresses.append(None)
                 await asyncio.sleep(0)  # other tokens do not wait for the whole batch
@@ -186,13 +189,13 @@ class SignerService:
         key = found.session, found.upload, found.chunk, found.block, found.piece
         return format_name(ObjectName(self._volume, body.shard, *key))
 
-    def _address(self, token: int, body: GetObject) -> ObjectReply | None:
+    def _address(self, call: Call, token: int, body: GetObject) -> ObjectReply | None:
         """Check the tickets of a read. Return its URL, or None if this node must proxy it."""
         found, offset, length = body.object, body.offset, body.length
         if not 0 <= offset < offset + length <= found.length or len(body.tickets) > TICKETS_MAX:
             raise InvalidArgument("the range is outside the object, or has too many tickets")
         runs = covered(body.tickets, offset, offset + length)
-        is_valid = self._sealer.is_valid
+        is_valid = _sealer(call).is_valid
         if not runs or not all(is_valid(token, body.shard, found, one) for one in body.tickets):
             raise PermissionDenied("this token has no ticket for the bytes")
         if runs != [(offset, offset + length)] or self._store.gets is None or body.is_proxied:
@@ -200,7 +203,7 @@ class SignerService:
         return ObjectReply(*self._store.gets.get(self._name(body), offset, length))
 
     async def _get(self, call: Call, token: int, body: GetObject) -> None:
-        if address := self._address(token, body):
+        if address := self._address(call, token, body):
             call.answer(address)
             return
         found, offset, length, name = body.object, body.offset, body.length, self._name(body)
@@ -213,11 +216,13 @@ class SignerService:
                 data = bytes(await store.get_masked(name, found, offset, length, runs))
                 call.answer(ObjectReply(data=data, sums=sums_of(data)))
 
-    async def _foreign_address(self, token: int, body: GetForeign) -> ObjectReply | None:
+    async def _foreign_address(
+        self, call: Call, token: int, body: GetForeign
+    ) -> ObjectReply | None:
         """Do the work of `_address` for a foreign object."""
         found, offset, length, (start, n_bytes) = body.object, body.offset, body.length, body.extent
         is_inside = start <= offset and offset + length <= start + n_bytes
-        if not (is_inside and self._sealer.covers(token, found, start, n_bytes)):
+        if not (is_inside and _sealer(call).covers(token, found, start, n_bytes)):
             raise PermissionDenied("this token has no ticket for the bytes")
         if not 0 < length <= BLOCK_BYTES:
             raise InvalidArgument(f"a read has 1 to {BLOCK_BYTES} bytes")
@@ -227,7 +232,7 @@ class SignerService:
         return None
 
     async def _get_foreign(self, call: Call, token: int, body: GetForeign) -> None:
-        if address := await self._foreign_address(token, body):
+        if address := await self._foreign_address(call, token, body):
             call.answer(address)
             return
         async with self._proxying(call, token, body.length):
@@ -274,3 +279,8 @@ class SignerService:
         assert store.puts is not None
         # The upload may have been published since the question, so the life counts from then.
         return ObjectReply(*store.puts.put(body.name, body.length, time.monotonic() - asked_s))
+
+
+def _sealer(call: Call) -> Sealer:
+    assert call.connection.sealer is not None, "a token was admitted without its sealer"
+    return call.connection.sealer

@@ -11,6 +11,7 @@ from nokv.client.admin import Admin
 from nokv.errors import NokvError
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import JOINING_FILE, NodeFile, sync_directory
+from nokv.server.keyring import read_keyring
 from nokv.server.tls import CurrentTls
 
 log = logging.getLogger("nokv.worker")
@@ -25,9 +26,10 @@ async def finish_joining(config: NodeConfig, identity: NodeFile, tls: CurrentTls
     marker = Path(config.data_dir, JOINING_FILE)
     addresses = [member.rpc for member in identity.cluster.members]
     addresses.append(config.rpc.address)  # it knows the members that have come since
-    token, logged = identity.cluster.worker_token, ""
+    logged = ""
     while marker.exists():  # noqa: ASYNC240 - quick
         try:
+            token = read_keyring(config.data_dir, identity).current
             async with Admin(addresses, token, timeout_s=STEP_S, tls=tls.client()) as admin:
                 await _get_votes(admin, identity.node)
         except NokvError as error:

@@ -45,6 +45,8 @@ from nokv.objects.volume_marker import take_store
 from nokv.server import checkpoint_channel, logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import CLAIMED_FILE, NodeFile, read_identity, state_path
+from nokv.server.keyring import read_keyring
+from nokv.server.net.own_node import worker_hello
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.tls import CurrentTls
 from nokv.server.worker.backup_duties import (
@@ -80,17 +82,14 @@ from nokv.types.values import Caller
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
-    PROTOCOL,
     Consistency,
     GcOrders,
-    Hello,
     Query,
     QueryReply,
     ReportGc,
     ReportStore,
     RequestBody,
     ResponseBody,
-    Role,
     Status,
     StatusReply,
 )
@@ -129,27 +128,19 @@ class NodeClient:
     """The worker's connection to its own node, opened again when it was lost."""
 
     def __init__(
-        self, address: str, identity: NodeFile, tls: Context = lambda: None, shard: int = 0
+        self, config: NodeConfig, identity: NodeFile, tls: Context = lambda: None, shard: int = 0
     ) -> None:
-        cluster = identity.cluster
-        self._address = address
+        self._address = config.rpc.listen
         self._shard = shard
         self._tls = tls
-        self._hello = Hello(
-            PROTOCOL,
-            cluster.cluster,
-            cluster.volume.volume,
-            Role.WORKER,
-            cluster.worker_token.encode(),
-            f"worker {identity.node}",
-        )
+        self._hello = partial(worker_hello, config, identity, f"worker {identity.node}")
         self._connection: RpcConnection | None = None
 
     async def call(self, body: RequestBody) -> ResponseBody:
         """Send one request. Raises any typed error."""
         if self._connection is None or self._connection.closed:
             self._connection = await RpcConnection.connect(
-                self._address, self._hello, shard=self._shard, tls=self._tls()
+                self._address, self._hello(), shard=self._shard, tls=self._tls()
             )
         return await self._connection.call(body, timeout_s=CALL_S)
 
@@ -212,8 +203,8 @@ class Worker:
         self.store: Final = store
         self._tls = tls
         self.shard: Final = shard
-        self.client: Final = NodeClient(config.rpc.listen, identity, self._tls, shard)
-        self.first: Final = NodeClient(config.rpc.listen, identity, tls) if shard else self.client
+        self.client: Final = NodeClient(config, identity, self._tls, shard)
+        self.first: Final = NodeClient(config, identity, tls) if shard else self.client
         """The connection to shard 0."""
         self.shipper: Final = Shipper(
             self.client,
@@ -510,7 +501,8 @@ class Worker:
 
     async def _shards(self) -> None:
         cluster = self.identity.cluster
-        reach = reach_from(self.config.rpc.listen, cluster, self._tls())
+        secret = read_keyring(self.config.data_dir, self.identity).current
+        reach = reach_from(self.config.rpc.listen, cluster.cluster, secret, self._tls())
         await ShardKeeper(self.client, self.store, cluster.volume.volume, reach).keep()
 
     async def _store_epoch(self) -> None:
@@ -666,7 +658,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     # Ctrl-C reaches all processes. The supervisor ends this one after the shards have shipped.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     outcomes = Outcomes()
-    cluster, first = identity.cluster, NodeClient(spec.config.rpc.listen, identity, tls.client, 0)
+    cluster, first = identity.cluster, NodeClient(spec.config, identity, tls.client, 0)
     ask = partial(first.read, GetVolume(), VolumeReply, KEY_STALE_MS)
     store = open_store(cluster.volume, outcomes=outcomes, kms_key=cluster.kms_key or "", ask=ask)
     workers = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from nokv.client.connect import Connecting, connect
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.keyring import read_keyring
 from nokv.types.values import Caller
 from nokv.wire.tls import TlsFiles
 
@@ -20,6 +21,6 @@ def connect_to(config: NodeConfig, identity: NodeFile) -> Connecting:
         caller=Caller(),
         cluster_id=cluster.cluster,
         tls=tls,
-        token=cluster.worker_token,
+        token=read_keyring(config.data_dir, identity).current,
         cache_dir="",
     )

@@ -18,7 +18,6 @@ from nokv.client.shard_placement import adding_at
 from nokv.errors import DeadlineExceeded, NokvError, NotFound, Unavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import shard_prefix, volume_prefix
-from nokv.server.datadir import ClusterFile
 from nokv.server.worker.garbage_collector import Node
 from nokv.types.commands import Op
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read
@@ -131,17 +130,17 @@ class _Leader:
         return result_of(await self._router.call_leader(proposal(op), CALL_S))
 
 
-def reach_from(address: str, cluster: ClusterFile, tls: ssl.SSLContext | None) -> Reach:
+def reach_from(address: str, cluster: str, secret: str, tls: ssl.SSLContext | None) -> Reach:
     """Return how to reach the leader of a shard, beginning with the node at `address`."""
 
     @asynccontextmanager
     async def reach(shard: ListedShard) -> AsyncIterator[Node]:
         router = Router(
             [address, *(member.rpc for member in shard.members)],
-            cluster=cluster.cluster,
+            cluster=cluster,
             agent="worker",
             tls=tls,
-            token=cluster.worker_token.encode(),
+            token=secret.encode(),
             shard=shard.number,
         )
         try:

@@ -86,6 +86,8 @@ def test_a_dialer_needs_the_password(wrong: bytes) -> None:
         assert ("connected", 1) not in second.said
         net.networks[1].password = b"right password"
         await asyncio.gather(first.until("connected", 2), second.until("connected", 1))
+        net.networks[2].set_password(b"other password", b"other password".__eq__)
+        await second.until("disconnected", 1)
 
     run(scenario, None)
 

@@ -18,6 +18,7 @@ from nokv.errors import NokvError, NotSupported, Overloaded, ResultTooLarge, Tok
 from nokv.server.config import RpcConfig
 from nokv.server.net.clients import CLIENTS_A_PAGE, WINDOW_S, Clients, Rate
 from nokv.server.net.revoked_file import RevokedFile
+from nokv.types.admin_secrets import UNCHANGED
 from nokv.types.certificates import Revocation, RevokeCertificate
 from nokv.wire.clients import VERSION, ListClients
 from nokv.wire.secret import hello_with
@@ -102,7 +103,7 @@ def test_the_report_of_many_clients_is_short_and_begins_with_the_busiest() -> No
     peers = [Peer(clients, f"client/gpu-{number}", agent=agent) for number in range(2500)]
     peers[1234].rate.add(0.0)
     while more:
-        page = clients.page(ListClients(len(answer.rows)), peers[-1])
+        page = clients.page(ListClients(len(answer.rows)), peers[-1], UNCHANGED)
         assert len(page.rows) <= CLIENTS_A_PAGE
         answer.rows += page.rows
         more = page.more

@@ -265,7 +265,7 @@ class Holder:
         self.dismiss = self.suspend = self.events.put_nowait
         gate.enter(self, secret.encode())
 
-    def admit(self, use: token_auth.Use, caller: Caller) -> None:
+    def admit(self, use: token_auth.Use, caller: Caller, _sealed_by: bytes) -> None:
         assert caller == use.token.caller
         self.events.put_nowait(use)
 

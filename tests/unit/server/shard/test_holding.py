@@ -54,7 +54,7 @@ PARENTS = Mkdir(at(), b"a", 0o755), Mkdir(at("a"), b"b", 0o755), Mkdir(at("a/b")
 class Call(Answered):
     open = True
     role = Role.CLIENT
-    connection = mock.Mock(caller=None)
+    connection = mock.Mock(caller=None, sealer=None)
 
     def codes(self) -> list[int]:
         assert isinstance(self.got, ResultsReply)
@@ -74,11 +74,11 @@ class Node:
         self.shard, self.now_s = Shard(state_format=state_format), 0.0
         self.log: list[tuple[bytes, Callable[[Outcome], None]]] = []
         self.group = mock.Mock(propose=lambda *proposal: self.log.append(proposal))
-        others = "ages", "digests", "backups", "watches", "build", "wall_ns"
+        others = "admins", "ages", "digests", "backups", "watches", "build", "wall_ns"
         self.service: Any = Service(
             group=self.group,
             port=mock.Mock(machine=self.shard.machine, origin=None),
-            identity=mock.Mock(node=1, cluster=mock.Mock(worker_token="")),
+            identity=mock.Mock(node=1),
             membership=mock.Mock(is_alone=lambda: False, address=lambda _: ""),
             duties=mock.Mock(end_recalls=lambda op, _: self._end(op)),
             space=Space(0),
