@@ -99,3 +99,5 @@ class Stats(Struct, kw_only=True):
     reloads: int = 0
     readers: ReaderStats | None = None
     """None if the mount never starts any."""
+    version: str = ""
+    """Of the serving process; empty for 0.4.0 and older."""

@@ -16,6 +16,7 @@ import nokv
 from nokv.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.fuse, pytest.mark.allow_logs("has crashed with signal 9")]
+LOSES = pytest.mark.allow_logs("lost a reader")
 
 RESENDS = pytest.mark.skipif(RELEASE < (6, 9), reason="the kernel cannot resend requests")
 FAULTS = "kill", "pause", "reload", "crash"
@@ -59,7 +60,7 @@ def run(space: Namespace, program: str, *options: str) -> None:
         ("uncached", "--cache-dir="),
         ("each_kind", "--squash=root"),
         ("damaged_cache", ""),
-        ("killed_program", ""),
+        pytest.param("killed_program", "", marks=LOSES),
     ],
 )
 def test_readers_answer_with_the_right_bytes(space: Namespace, program: str, options: str) -> None:
@@ -69,13 +70,16 @@ def test_readers_answer_with_the_right_bytes(space: Namespace, program: str, opt
 @RESENDS
 @pytest.mark.mount
 @pytest.mark.parametrize("fault", FAULTS)
+@LOSES
 def test_open_requests_survive(space: Namespace, fault: str) -> None:
     run(space, f"while_stopped {fault}")
+    assert "WARNING" in space.log.read_text() or fault in {"reload", "crash"}
 
 
 @RESENDS
 @pytest.mark.mount
 @pytest.mark.parametrize("options", ["", "--squash=root"])
+@LOSES
 def test_programs_notice_no_fault(space: Namespace, options: str) -> None:
     """The other tests need hits, so their cache is in memory: a full disk would keep nothing."""
     on_disk = f"--cache-dir={space.log.with_name('kept')}"

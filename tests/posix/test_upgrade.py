@@ -136,6 +136,8 @@ def test_this_build_takes_over_a_released_mount_in_every_mode(tmp_path: Path) ->
             space.shell(f"mkdir /mnt/{mode}; {mount} /mnt/{mode} --log {space.log} {options}")
         keepers = space.shell("cat /proc/[0-9]*/cmdline").count(str(tmp_path / "released"))
         assert keepers == len(MODES)
+        kept = space.run(*NOKV, "mount", "--reload", "/mnt/cached")
+        assert (kept.returncode, kept.stdout) == (1, ""), "its installation is still the old one"
         shutil.rmtree(tmp_path / "released")  # so the successors are of this build
         for mode in MODES:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -145,7 +147,7 @@ def test_this_build_takes_over_a_released_mount_in_every_mode(tmp_path: Path) ->
                 holder.communicate("\n")
             assert holder.returncode == 0, mode
             stats = json.loads(space.nokv("stats", "--json", f"/mnt/{mode}"))
-            assert (stats["reloads"], stats["restarts"]) == (1, 0)
+            assert (stats["reloads"], stats["restarts"]) == (1 + (mode == "cached"), 0)
             assert (stats["write_back"] is not None) == (mode == "write-back")
             assert stats["delegations"] is not None or mode != "cached"
             space.nokv("umount", f"/mnt/{mode}")

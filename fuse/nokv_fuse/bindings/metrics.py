@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from nokv.monitoring.exposition import LATENCY_BOUNDS_S, Exposition, Histogram
 from nokv.monitoring.http import PROMETHEUS, Answer
 from nokv.objects.interface import Data
+from nokv.wire.clients import VERSION
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel.protocol import Header, Opcode
 from nokv_fuse.stats import CacheStats, Durations, ReaderStats, Stats, WriteBackStats
@@ -87,6 +88,7 @@ class Metrics:
             keeper=self.keeper,
             restarts=self.restarts,
             reloads=self.reloads,
+            version=VERSION,
         )
 
     def page(self, fs: Filesystem) -> Answer:

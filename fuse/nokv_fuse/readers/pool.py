@@ -144,7 +144,7 @@ class Pool:
         except BlockingIOError:
             return
         except (OSError, DecodeError):  # the end of the socket is an empty message
-            self._end(number, is_lost=True)
+            self._end(number, loss="" if self._timer.cancelled() else "has ended")  # see `finish`
             return
         for unique in report.fetching:
             if (request := assignments.find(number, unique)) is not None:
@@ -177,7 +177,7 @@ class Pool:
             elif action is Action.PING:
                 self._send(number)
             else:
-                self._end(number, is_lost=action is Action.KILL)
+                self._end(number, loss="does not answer" if action is Action.KILL else "")
 
     def _start(self, number: int) -> None:
         try:
@@ -206,7 +206,7 @@ class Pool:
             undo.pop_all()
         return _Child(process, here)
 
-    def _end(self, number: int, *, is_lost: bool = False) -> None:
+    def _end(self, number: int, *, loss: str = "") -> None:
         """Kill a reader, and repeat its requests. The kernel refuses a second reply."""
         child = self._children.pop(number)
         self._loop.remove_reader(child.channel)
@@ -215,7 +215,11 @@ class Pool:
         self._killed.append(child.process)
         self._memory.resize(self._setup.memory_bytes)
         self._earlier = _sum(self._earlier, child.counts)
-        self._stats.lost += is_lost
+        if loss:
+            self._stats.lost += 1
+            _LOG.warning(
+                "lost a reader: process %d %s; its reads are repeated", child.process.pid, loss
+            )
         for request in self._assignments.end(number):
             self._repeat(request)
 

@@ -333,8 +333,20 @@ def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int
     if reason := reload(path):
         hint = f"the mount goes on; see nokv stats {quoted(path)}"
         raise Unavailable(f"{path} was not reloaded: {reason}", hint=hint)
+    _check_version(path)
     print(f"{output.shown(path)} is reloaded")
     return 0
+
+
+def _check_version(path: str) -> None:
+    """Raise Unavailable if a reloaded mount does not run the version of this program."""
+    from nokv.cli.mount.stats import read
+    from nokv.wire.clients import VERSION
+
+    if (version := read(path).version or "0.4.0 or older") != VERSION:
+        message = f"{path} still runs version {version}, not {VERSION}"
+        hint = "a reload uses the installation that made the mount: upgrade that, or mount again"
+        raise Unavailable(message, hint=hint)
 
 
 def _no_mount(path: str) -> UsageError:
