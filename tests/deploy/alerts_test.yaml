@@ -112,6 +112,8 @@ tests:
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -180000x90}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 2e6x90}
+      - {series: 'nokv_tls_client_expires_seconds{job="nokv", instance="a", client="x"}', values: 2e6x90}
+      - {series: 'nokv_tls_client_expires_seconds{job="nokv", instance="a", client="y"}', values: 3e6x90}
       - {series: 'nokv_mount_errors_total{job="nokv", instance="first", errno="EIO"}', values: _x85 1x5}
       - {series: 'nokv_mount_errors_total{job="nokv", instance="again", errno="EIO"}', values: 1x85 2x4}
       - {series: 'nokv_mount_oldest_request_seconds{job="nokv", instance="m"}', values: 0x87 30 90 150}
@@ -137,6 +139,7 @@ tests:
           - {labels: '{alertname="NoKVCollectionHeld"}', value: 1}
           - {labels: '{alertname="NoKVBackupOld"}', value: 1}
           - {labels: '{alertname="NoKVCertificateExpires"}', value: 1}
+          - {labels: '{alertname="NoKVClientCertificateExpires"}', value: 1}
           - {labels: '{alertname="NoKVMountErrors"}', value: 2}
           - {labels: '{alertname="NoKVMountCrashed"}', value: 2}
           - {labels: '{alertname="NoKVMountWaits"}', value: 1}

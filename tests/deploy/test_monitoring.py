@@ -15,8 +15,10 @@ from tests.posix.conftest import Namespace
 from tests.unit.client.loopback import served
 from tests.unit.frame.test_docs import headings
 
+import nokv
 from nokv.local.cluster import LocalCluster, probe
 from nokv.local.ports import free_ports
+from nokv.wire.tls import files_from_environment
 
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy" / "monitoring" / "alerts.yaml"
@@ -69,8 +71,10 @@ def test_the_queries_of_the_board_are_valid(tmp_path):
 def test_nodes_report_the_metrics():
     with LocalCluster.start(2, tls=True) as cluster:
         leader = cluster.members[cluster.leader() - 1]
-        names, page = sampled(f"127.0.0.1:{leader.http}")
-    assert {name for name in USED if not re.match("nokv_(mount|csi)_", name)} <= names
+        files = files_from_environment(cluster.folder.environment)
+        with nokv.connect_sync(leader.rpc_address, tls=files):
+            names, page = sampled(f"127.0.0.1:{leader.http}")
+    assert {name for name in USED if not re.match("nokv_(mount|csi|gateway)_", name)} <= names
     promtool("check", "metrics", text=page)
 
 

@@ -22,14 +22,15 @@ groups:
           summary: The leader of {{ $labels.job }} cannot reach node {{ $labels.peer }}.
           runbook_url: docs/guides/operations/alerts.md#nokvtargetdown
 
-      # No node that was seen today leads; or a whole job is down, unless it has only mounts; or no
-      # job has a node.
+      # No node that was seen today leads; or a whole job is down, unless it has only mounts or
+      # gateways; or no job has a node.
       - alert: NoKVNoLeader
         expr: >-
           max by (job, shard) (nokv_raft_leader{job=~".*nokv.*"}
           or 0 * last_over_time(nokv_raft_leader{job=~".*nokv.*"}[1d])) == 0
           or (max by (job) (up{job=~".*nokv.*"}) == 0
-          unless on (job) last_over_time(nokv_mount_open_files{job=~".*nokv.*"}[1d]))
+          unless on (job) last_over_time(nokv_mount_open_files{job=~".*nokv.*"}[1d])
+          unless on (job) last_over_time(nokv_gateway_read_bytes_total{job=~".*nokv.*"}[1d]))
           or on () absent(nokv_raft_leader{job=~".*nokv.*"})
         for: 1m
         labels: {severity: critical}
@@ -133,6 +134,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The certificate of {{ $labels.instance }} is valid for less than 30 days.
+          runbook_url: docs/guides/operations/alerts.md#nokvcertificateexpires
+
+      - alert: NoKVClientCertificateExpires
+        expr: >-
+          min by (job, client) (nokv_tls_client_expires_seconds{job=~".*nokv.*"}
+          or last_over_time(nokv_tls_client_expires_seconds{job=~".*nokv.*"}[1h])
+          unless on (job, instance) up{job=~".*nokv.*"} == 1) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of the client {{ $labels.client }} is valid for less than 30 days.
           runbook_url: docs/guides/operations/alerts.md#nokvcertificateexpires
 
       # The series of an errno begins with its first error, which increase() does not count.

@@ -114,7 +114,7 @@ async def _listen(options: argparse.Namespace) -> None:
             Buckets(options.buckets, dict(options.alias), options.umask),
             options.name or "localhost",
         )
-        async with server.monitored(gateway, options.metrics, nodes) as metrics:
+        async with server.monitored(gateway, options.metrics, nodes, address.expires_s) as metrics:
             also = metrics and f" and http://{metrics}/metrics"
             print(f"serving {address.url}{also}", file=sys.stderr, flush=True)
             await server.serve(gateway, address)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 from collections.abc import Generator, Sequence
 from functools import partial
 
 from nokv.client.arguments import CacheDir, Size, checked
+from nokv.client.cluster.certificate import follow_certificate
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
 from nokv.client.cluster.known_cluster import KnownCluster
 from nokv.client.cluster.node_routing import Router, parse_cluster
@@ -22,7 +24,13 @@ from nokv.objects.interface import ObjectStore
 from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.values import Caller
 from nokv.wire.secret import TokenFile, both, find_token, is_scoped
-from nokv.wire.tls import TlsFiles, connect_context, files_from_environment
+from nokv.wire.tls import (
+    TlsFiles,
+    client_context,
+    client_expires_s,
+    connect_context,
+    files_from_environment,
+)
 
 
 class Connecting(Unawaited):
@@ -63,6 +71,7 @@ class Connecting(Unawaited):
     async def _connect(self, known: KnownCluster | None = None) -> AsyncClient:
         files = self._tls or files_from_environment()
         files = files and TlsFiles(*map(_absolute, files))
+        expires_s = client_expires_s(files) if files else 0.0
         token = self._token
         secret = token.encode() if isinstance(token, str) else both(token.first, token.last)
         router = Router(
@@ -70,7 +79,7 @@ class Connecting(Unawaited):
             cluster=self._cluster_id,
             agent=self._config.agent,
             rng=self._rng,
-            tls=connect_context(files),
+            tls=client_context(files) if files else None,
             renew_tls=None if files is None else partial(connect_context, files),
             token=secret,
         )
@@ -92,6 +101,9 @@ class Connecting(Unawaited):
             await core.start()
             if is_scoped(secret):
                 core.cancel_at_close(renewal.start())
+            if files:
+                following = follow_certificate(router.credential, files, expires_s)
+                core.cancel_at_close(asyncio.create_task(following, name="nokv-certificate"))
             if self._root and not await core.speaks(CONFINED_FORMAT):
                 message = "this cluster is too old to confine a client to a directory"
                 raise NotSupported(message, hint="upgrade all nodes, or connect without root")

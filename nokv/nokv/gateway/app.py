@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import re
 import time
@@ -177,8 +178,8 @@ class Gateway:
         response.status = error.status
         return response
 
-    def metrics(self) -> bytes:
-        """Return the metrics for Prometheus."""
+    def metrics(self, expires_s: float = math.inf) -> bytes:
+        """Return the metrics for Prometheus, with the expiry of the gateway's certificate."""
         out, moved = Exposition(), self._transfers
         text = "Duration of requests, with their transfers."
         out.histograms("nokv_gateway_request_seconds", text, "operation", self._durations.items())
@@ -186,6 +187,9 @@ class Gateway:
         out.counter("nokv_gateway_read_bytes_total", "Bytes read from objects.", moved.sent_bytes)
         text = "Bytes stored for objects and parts."
         out.counter("nokv_gateway_written_bytes_total", text, moved.received_bytes)
+        if expires_s < math.inf:
+            text = "Expiry of the certificate, in seconds since the epoch."
+            out.gauge("nokv_tls_expires_seconds", text, expires_s)
         return out.render()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
@@ -110,7 +111,9 @@ async def serve(gateway: Gateway, address: asgi.Address) -> None:
 
 
 @asynccontextmanager
-async def monitored(gateway: Gateway, listen: str, nodes: Sequence[str]) -> AsyncIterator[str]:
+async def monitored(
+    gateway: Gateway, listen: str, nodes: Sequence[str], expires_s: float = math.inf
+) -> AsyncIterator[str]:
     """Serve health and metrics during a block, and yield their address.
 
     The gateway has no token of its own, so it is ready if a node accepts connections.
@@ -135,7 +138,9 @@ async def monitored(gateway: Gateway, listen: str, nodes: Sequence[str]) -> Asyn
     routes = {
         "/healthz": lambda: good,
         "/readyz": lambda: ready,
-        "/metrics": lambda: Answer(HTTPStatus.OK, "text/plain; version=0.0.4", gateway.metrics()),
+        "/metrics": lambda: Answer(
+            HTTPStatus.OK, "text/plain; version=0.0.4", gateway.metrics(expires_s)
+        ),
     }
     server = HttpServer(listen, routes, public=routes, keep_host=True)
     watching = asyncio.create_task(watch())

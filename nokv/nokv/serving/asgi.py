@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +17,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError, UsageError
 from nokv.wire.address import format_address, is_loopback, parse_address
+from nokv.wire.tls import certificate_expires_s, expiry_warning
 
 SILENCE_S: Final = 20.0
 """Time limit for a connection without a request: until the next one's headers are there."""
@@ -31,6 +34,8 @@ class Address(NamedTuple):
     """The host in the URL that clients use."""
     certificate: Path | None = None
     key: Path | None = None
+    expires_s: float = math.inf
+    """When the certificate expires, since the epoch."""
 
     @property
     def url(self) -> str:
@@ -55,7 +60,9 @@ def listening(
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family) as listen:
         listen.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        yield Address(listen, name or format_address(host, 0).rpartition(":")[0], certificate, key)
+        name = name or format_address(host, 0).rpartition(":")[0]
+        expires_s = certificate_expires_s(str(certificate), str(key)) if certificate else math.inf
+        yield Address(listen, name, certificate, key, expires_s)
 
 
 class IdleLimit(asyncio.Protocol):
@@ -124,4 +131,16 @@ async def serve(
         failed = ConfigError(message, hint="give PEM files that belong together")
         raise failed.passing(when=isinstance(error, FileNotFoundError)) from None
     free_regularly()
-    await uvicorn.Server(config).serve(sockets=[address.listen])
+    warning = asyncio.create_task(_warn_daily(address))
+    try:
+        await uvicorn.Server(config).serve(sockets=[address.listen])
+    finally:
+        warning.cancel()
+
+
+async def _warn_daily(address: Address) -> None:
+    while True:
+        if text := expiry_warning(address.expires_s):
+            message = "the certificate in %s %s: replace it, and restart this server"
+            logging.getLogger("nokv.tls").warning(message, address.certificate, text)
+        await asyncio.sleep(86_400)

@@ -33,6 +33,8 @@ class Connected(Lenient, frozen=True):
     connected_s: float
     requests: int
     requests_per_s: float
+    expires_s: float | None = None
+    """When the certificate expires, since the epoch."""
 
 
 class ClientsReply(Lenient, frozen=True, tag=190):

@@ -9,11 +9,14 @@ from __future__ import annotations
 import math
 import os
 import ssl
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from nokv.errors import ConfigError
+from nokv.types.display import duration
 
 CA_ENV: Final = "NOKV_TLS_CA"
 CERT_ENV: Final = "NOKV_TLS_CERT"
@@ -40,6 +43,8 @@ EXPIRY_WARN_S: Final = 30 * 86_400
 
 _NOT_NOW: Final = frozenset({9, 10})
 """X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
+_NO_CHECK_TIME: Final = 0x200000
+"""X509_V_FLAG_NO_CHECK_TIME."""
 
 
 class TlsFiles(NamedTuple):
@@ -108,11 +113,37 @@ def is_untimely(error: ssl.SSLError) -> bool:
 
 def chain_expires_s(certificate: Mapping[str, Any], *paths: str) -> float:
     """Return when a certificate or any authority in these PEM files expires, whichever is first."""
+    own_s = float(ssl.cert_time_to_seconds(certificate["notAfter"]))
+    return min([own_s, *map(authorities_expire_s, paths)])
+
+
+def authorities_expire_s(path: str) -> float:
+    """Return when the first authority in a PEM file expires; inf if none can be read."""
     authorities = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    for path in paths:
+    with suppress(OSError):
         authorities.load_verify_locations(path)
-    ends = [certificate, *authorities.get_ca_certs()]
-    return float(min(ssl.cert_time_to_seconds(str(one["notAfter"])) for one in ends))
+    return min(map(chain_expires_s, authorities.get_ca_certs()), default=math.inf)
+
+
+def certificate_expires_s(cert: str, key: str) -> float:
+    """Return when a certificate of any authority expires or has expired; inf if it is unusable."""
+    files = TlsFiles(cert, cert, key)
+    for of_client in (True, False):  # it may be valid for only one side
+        with suppress(OSError):
+            server, client = server_context(files), client_context(files)
+            checking, trusting = (server, client) if of_client else (client, server)
+            checking.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
+            trusting.verify_mode = ssl.CERT_NONE
+            return chain_expires_s(shake_hands(server, client, of_client=of_client), cert)
+    return math.inf
+
+
+def expiry_warning(expires_s: float) -> str:
+    """Return words such as `expires in 2 d`; an empty string before the warnings begin."""
+    left_s = expires_s - time.time()
+    if left_s > EXPIRY_WARN_S:
+        return ""
+    return f"expires in {duration(left_s)}" if left_s > 0 else f"expired {duration(-left_s)} ago"
 
 
 def check_files(files: TlsFiles, what: str) -> TlsFiles | None:

@@ -43,6 +43,8 @@ class ClientInfo(NamedTuple):
     requests: int
     requests_per_s: float
     """Over the last 10 to 20 seconds. A batch of commands is one request."""
+    certificate_expires_s: float | None = None
+    """Seconds since the epoch. None without a certificate, or if its nodes are 0.4.0 or older."""
 
 
 class ClientList(NamedTuple):
@@ -158,6 +160,7 @@ def _client(group: list[tuple[Answer, Connected]]) -> ClientInfo:
         connected_s=round(max(row.connected_s for row in rows), 3),
         requests=sum(row.requests for row in rows),
         requests_per_s=round(sum(row.requests_per_s for row in rows), 3),
+        certificate_expires_s=next((row.expires_s for row in rows if row.expires_s), None),
     )
 
 

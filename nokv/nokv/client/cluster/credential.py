@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import time
 from collections.abc import Callable
 from typing import Final
@@ -18,6 +19,8 @@ class Credential:
         self.secret = secret
         self.file: TokenFile | None = None
         """Where a new secret may come from."""
+        self.tls: ssl.SSLContext | None = None
+        """For new connections."""
         self.patience_s = 0.0
         """How long calls wait for a new secret after a refusal, instead of failing."""
         self.on_change: Callable[[], None] = lambda: None
@@ -53,16 +56,17 @@ class Credential:
         """Record that the token or certificate has ended. Return the error for the caller."""
         if secret == self.secret and self._error is None:
             self._error, self._refused_s = error, time.monotonic()
-            self._disconnect()
+            self.disconnect()
         return NotReady(error.message) if self.refusal is None else error
 
     def change(self, secret: bytes) -> None:
         """Connect again with another secret. Open requests are repeated, as after any lost line."""
         self.secret, self._error = secret, None
         self.on_change()
-        self._disconnect()
+        self.disconnect()
 
-    def _disconnect(self) -> None:
+    def disconnect(self) -> None:
+        """End all connections. The client opens new ones, and repeats its open requests."""
         if self.file is not None:
             self.file.is_refused = self.is_refused
         for connection in self._connections:

@@ -196,7 +196,7 @@ class Router:
         """Whether `KnownCluster` has replaced the first hello. Only a request then connects."""
         self.credential = Credential(token)
         self._agent = agent
-        self.tls, self._renew_tls = tls, renew_tls
+        self.credential.tls, self._renew_tls = tls, renew_tls
         self._tls_problem = ""
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
@@ -304,7 +304,6 @@ class Router:
             cluster=self.cluster,
             agent=self._agent,
             rng=self._rng,
-            tls=self.tls,
             renew_tls=self._renew_tls,
             shard=shard,
         )
@@ -323,6 +322,11 @@ class Router:
         for node in () if self._first is None else self._first.nodes:
             if node.number:
                 self._nodes.learn(node.number, node.address)
+
+    @property
+    def tls(self) -> ssl.SSLContext | None:
+        """The context for new connections, which all shards share."""
+        return self.credential.tls
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -470,7 +474,7 @@ class Router:
         if self._renew_tls is None or self.volume is None:
             return
         try:
-            self.tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
+            self.credential.tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
         except ConfigError as error:
             if str(error) != self._tls_problem:
                 log.warning("the nodes may refuse this client: %s", error)

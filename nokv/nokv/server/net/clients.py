@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, islice
 from typing import Any, Final, Protocol
@@ -15,11 +17,25 @@ from nokv.types.values import Caller
 from nokv.wire.clients import ClientsReply, Connected, ListClients
 from nokv.wire.identity import identity_of
 from nokv.wire.rpc import Hello, Role
+from nokv.wire.tls import chain_expires_s
 
 CLIENTS_A_PAGE: Final = 1000
 
+EXPIRIES_MAX: Final = 20
+"""The metrics name so many certificates: those that expire first."""
+REMEMBERED_S: Final = 86_400.0
+"""How long they name one that is not connected, such as that of a nightly job."""
+
 WINDOW_S: Final = 10.0
 """A rate covers the present window and the one before it."""
+
+KEEPALIVE: Final = {
+    "TCP_KEEPIDLE": 30,
+    "TCP_KEEPINTVL": 10,
+    "TCP_KEEPCNT": 3,
+    "TCP_USER_TIMEOUT": 60_000,
+}
+"""Options of tcp(7) that end a connection after a silent minute, with or without unsent data."""
 
 Certificate = tuple[str, str]
 """Name and serial number. In a revocation, an empty serial number matches all."""
@@ -68,6 +84,7 @@ class _Client:
     agent: str
     certificate: Certificate
     role: int
+    expires_s: float | None
 
 
 class Clients:
@@ -79,20 +96,47 @@ class Clients:
         self._now_s = now_s
         self._all: dict[Peer, _Client] = {}
         self._numbers = count(1)
+        self._last: dict[str, tuple[float, Certificate, float]] = {}
+        """For names whose connections have ended: expiry, certificate, and when it was used."""
 
     def enter(self, peer: Peer, hello: Hello, transport: asyncio.BaseTransport | None) -> None:
         """Record a hello. Raises TokenRefused if the connection's certificate is revoked."""
         assert transport is not None, "a hello of a closed connection"
-        certificate = _certificate_of(transport.get_extra_info("peercert"))
+        shown = transport.get_extra_info("peercert")
+        certificate = _certificate_of(shown)
         if _matches(certificate, self.revoked):
             raise _refusal(certificate)
         host = (transport.get_extra_info("peername") or ("",))[0]
-        number = next(self._numbers)
-        self._all[peer] = _Client(number, host, hello.agent[:255], certificate, hello.role)
+        number, expires_s = next(self._numbers), chain_expires_s(shown) if shown else None
+        self._last.pop(certificate[0], None)
+        self._all[peer] = _Client(
+            number, host, hello.agent[:255], certificate, hello.role, expires_s
+        )
 
     def leave(self, peer: Peer) -> None:
         """Forget a connection that has ended."""
-        self._all.pop(peer, None)
+        client = self._all.pop(peer, None)
+        if client is not None and client.expires_s is not None:
+            self._last[client.certificate[0]] = client.expires_s, client.certificate, self._now_s()
+            if len(self._last) > 2 * EXPIRIES_MAX:
+                self._forget_old()
+
+    def _forget_old(self) -> None:
+        since_s = self._now_s() - REMEMBERED_S
+        recent = sorted(one for one in self._last.values() if one[2] > since_s)
+        valid = [one for one in recent if not _matches(one[1], self.revoked)]
+        self._last = {one[1][0]: one for one in valid[:EXPIRIES_MAX]}
+
+    def expiries(self) -> list[tuple[str, float]]:
+        """Return the names of the clients' certificates that expire first, each with its time."""
+        self._forget_old()
+        ends: dict[str, float] = {}
+        for client in self._all.values():
+            if (end_s := client.expires_s) is not None:
+                ends[client.certificate[0]] = min(end_s, ends.get(client.certificate[0], end_s))
+        ends = {name: one[0] for name, one in self._last.items()} | ends
+        of_clients = (one for one in ends.items() if not one[0].startswith("node/"))
+        return sorted(of_clients, key=lambda one: (one[1], one[0]))[:EXPIRIES_MAX]
 
     def revoke(self, certificates: Collection[Certificate]) -> bool:
         """Refuse certificates from now on, and end their connections. Return whether any is new."""
@@ -123,6 +167,16 @@ class Clients:
         return ClientsReply(page, any(rows), len(self.revoked), self.has_signer, secrets.step)
 
 
+def keep_alive(transport: asyncio.BaseTransport) -> None:
+    """Let the kernel end a connection whose machine has vanished, as in a power cut."""
+    if (sock := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError):  # it has ended already
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in KEEPALIVE.items():
+                if hasattr(socket, name):  # macOS lacks some
+                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 def _row(peer: Peer, client: _Client, now_s: float) -> Connected:
     grant = None if peer.caller is None else peer.caller.grant
     return Connected(
@@ -135,6 +189,7 @@ def _row(peer: Peer, client: _Client, now_s: float) -> Connected:
         connected_s=now_s - peer.rate.began_s,
         requests=peer.rate.total,
         requests_per_s=peer.rate.per_s(now_s),
+        expires_s=client.expires_s,
     )
 
 

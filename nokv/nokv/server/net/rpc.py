@@ -39,7 +39,7 @@ from nokv.monitoring.exposition import Histogram
 from nokv.objects.read_tickets import Sealer
 from nokv.server.config import RpcConfig
 from nokv.server.net.admin_auth import AdminAuth
-from nokv.server.net.clients import Clients, Rate
+from nokv.server.net.clients import Clients, Rate, keep_alive
 from nokv.server.net.deadlines import Deadlines
 from nokv.server.net.descriptors import limits
 from nokv.server.net.fair_share import Shares
@@ -430,6 +430,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         self._transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
+        keep_alive(transport)
         if server.tls is not None and not self._is_certified(server.tls):
             server.hostile_total += 1
             self._transport.abort()

@@ -229,6 +229,12 @@ class NodeView:
                 "Expiry of the certificate or its authority, in seconds since the epoch.",
                 shard.tls.expires_s,
             )
+            out.gauges(
+                "nokv_tls_client_expires_seconds",
+                "Expiry of the clients' certificates that expire first.",
+                "client",
+                shard.service.clients.expiries(),
+            )
 
     def _process(self, out: Exposition) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)

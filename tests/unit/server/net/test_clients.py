@@ -16,7 +16,14 @@ from nokv.client.admin import Admin
 from nokv.client.cluster.connected import Answer, merged
 from nokv.errors import NokvError, NotSupported, Overloaded, ResultTooLarge, TokenRefused
 from nokv.server.config import RpcConfig
-from nokv.server.net.clients import CLIENTS_A_PAGE, WINDOW_S, Clients, Rate
+from nokv.server.net.clients import (
+    CLIENTS_A_PAGE,
+    EXPIRIES_MAX,
+    REMEMBERED_S,
+    WINDOW_S,
+    Clients,
+    Rate,
+)
 from nokv.server.net.revoked_file import RevokedFile
 from nokv.types.admin_secrets import UNCHANGED
 from nokv.types.certificates import Revocation, RevokeCertificate
@@ -27,13 +34,35 @@ from nokv.wire.secret import hello_with
 class Peer:
     """A connection and its transport."""
 
-    def __init__(self, clients: Clients, holder: str, serial: str = "0A", agent: str = "") -> None:
+    def __init__(
+        self, clients: Clients, holder: str, serial: str = "0A", agent: str = "", day: int = 1
+    ) -> None:
         self.caller, self.greeted, self.rate = None, True, Rate(0.0)
         self.errors: list[NokvError] = []
         self.dismiss = self.errors.append
         shown = {"subjectAltName": [("URI", f"nokv://c/{holder}")], "serialNumber": serial}
+        shown["notAfter"] = f"Jan {1 + day} 00:00:00 1970 GMT"
         self.get_extra_info = {"peercert": shown, "peername": ("127.0.0.1", 1)}.get
         clients.enter(self, hello_with(b"", "", agent), self)
+
+
+def test_the_earliest_expiries_outlast_connections_until_a_renewal() -> None:
+    now_s = 0.0
+    clients = Clients(lambda: now_s)
+    Peer(clients, "node/1")
+    old, _ = Peer(clients, "client/mount", day=2), Peer(clients, "client/mount", day=9)
+    for name in ("job", "renewed", "revoked"):
+        clients.leave(Peer(clients, f"client/{name}", day=3))
+    clients.leave(Peer(clients, "client/renewed", day=8))
+    clients.revoke([("revoked", "")])
+    assert clients.expiries() == [("mount", 172_800), ("job", 259_200), ("renewed", 691_200)]
+    clients.leave(old)
+    assert clients.expiries()[-1] == ("mount", 777_600)
+    now_s = REMEMBERED_S + 1
+    assert clients.expiries() == [("mount", 777_600)]
+    for number in range(5 * EXPIRIES_MAX):
+        clients.leave(Peer(clients, f"client/{number}", day=20 if number else 1))
+    assert (len(clients.expiries()), clients.expiries()[0]) == (EXPIRIES_MAX, ("0", 86_400))
 
 
 def test_clients_report_the_version_of_the_package() -> None:
