@@ -104,7 +104,7 @@ def mount_table() -> dict[str, Mounted]:
         for line in file:
             _, _, device, _, point, flags, *rest = line.rstrip(b"\n").split(b" ")
             kind, source, options = rest[rest.index(b"-") + 1 :][:3]
-            name, alias = os.fsdecode(_unescape(source)), ""
+            name, alias = os.fsdecode(unescape(source)), ""
             if kind == FILESYSTEM.encode() and (owner := re.search(rb"user_id=(\d+)", options)):
                 with suppress(OSError):
                     record = (_records(int(owner[1])) / device.decode()).read_bytes()
@@ -112,7 +112,7 @@ def mount_table() -> dict[str, Mounted]:
                     if shown == name:  # otherwise it is from an earlier mount with this device
                         name, alias = full, shown
             root = re.search(rf"{WRITTEN}([0-9]+):([0-9]+)\Z", name)
-            found[os.fsdecode(_unescape(point))] = Mounted(
+            found[os.fsdecode(unescape(point))] = Mounted(
                 device.decode(),
                 os.fsdecode(kind),
                 name[: root.start()] if root else name,
@@ -236,7 +236,7 @@ def seen_here(directory: str, process: int) -> int:
     return 0
 
 
-def _unescape(text: bytes) -> bytes:
+def unescape(text: bytes) -> bytes:
     """Undo the kernel's escapes of blanks and backslashes."""
     return re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), text)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import socket
 import sys
@@ -67,3 +68,19 @@ def test_stats_never_wait(tmp_path: Path, check_log: Callable[..., None]) -> Non
                 namespace.shell("umount -i -f -l $M")
                 program.wait(30)
             assert "is not a mount" in namespace.run(*NOKV, "stats", own).stderr
+
+
+@pytest.mark.mount
+@pytest.mark.skipif(not (shutil.which("ip") and shutil.which("curl")), reason="needs ip and curl")
+def test_metrics_at_an_address_that_arrives_late(namespace: Namespace, tmp_path: Path) -> None:
+    """All of it runs in a network namespace with nothing but loopback."""
+    nokv, get = " ".join(NOKV), "curl -sf --noproxy '*'"
+    (tmp_path / "script").write_text(f"""
+        ip link set lo up; unset NOKV_CLUSTER; export XDG_DATA_HOME={tmp_path}
+        {nokv} up --nodes 1
+        {nokv} mount $M --daemon --log {tmp_path}/late.log --metrics 192.0.2.1:9567
+        ip address add 192.0.2.1/32 dev lo
+        until {get} 192.0.2.1:9567/metrics; do [ $? = 7 ]; done
+        {get} 127.0.0.1:9567/metrics && exit 1
+        {nokv} umount $M; {nokv} down""")
+    assert "nokv_mount_open_files 0" in namespace.shell(f"M=$M unshare -n sh -e {tmp_path}/script")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from urllib.request import urlopen
 
 import pytest
 from tests.cluster.builds import released_before, unpack_released
-from tests.posix.conftest import NOKV, Namespace
+from tests.posix.conftest import NOKV, RELEASE, Namespace
 from tests.posix.test_fstab import fstab
 from tests.posix.test_metadata_cache import counter, until
 from tests.unit.client.loopback import serving
@@ -271,6 +272,41 @@ def test_a_line_of_fstab(fstab: Namespace, fs: Client, patient: str) -> None:
     fstab.shell("! umount $M; ! findmnt $M")
     assert fs.workspaces.is_incomplete("/fstab/w")
     fstab.shell("mount -a -T /mnt/line; umount $M")
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("made", ["new", "released", "reloaded"])
+def test_umount_reports_the_loss_of_a_dead_mount_from_fstab(
+    fstab: Namespace, fs: Client, address: str, tmp_path: Path, made: str
+) -> None:
+    if made == "reloaded" and RELEASE < (6, 9):
+        pytest.skip("a reload needs Linux 6.9")
+    fs.workspaces.create(f"/{made}")
+    path = "" if made == "new" else unpack_released(tmp_path / "old", 25)["PYTHONPATH"]
+    fstab.shell(f"""
+        sed 's|subdir=/runs|subdir=/{made},write-back|' /mnt/fstab > /mnt/line
+        PYTHONPATH={path} mount -a -T /mnt/line; mount -a -T /mnt/line""")
+    assert (fstab.shell("findmnt -no SOURCE $M") == f"{address}\n") == (made == "new")
+    if made == "reloaded":
+        shutil.rmtree(tmp_path / "old")
+        fstab.nokv("mount", "--reload", str(fstab.directory))
+    fs.rename(f"/{made}", f"/{made}-moved")  # so that only the recorded root finds it
+    fstab.shell(f"{KILL} $M/unsent")
+    assert fstab.run("umount", str(fstab.directory)).returncode == 1
+    assert fs.workspaces.is_incomplete(f"/{made}-moved")
+    fstab.shell("! findmnt $M || exit 1; mount $M; umount $M")  # its device has no old record
+
+
+@pytest.mark.mount
+def test_umount_uses_the_variables_of_its_line(fstab: Namespace, tmp_path: Path) -> None:
+    with LocalCluster.start(1, tls=True) as own:
+        variables = "".join(f"{name}={value}\n" for name, value in own.folder.environment.items())
+        (tmp_path / "environment").write_text(variables)
+        fstab.shell(f"""
+            env $(cat {tmp_path}/environment) {" ".join(NOKV)} workspace create /runs
+            line=$(sed 's|^[^ ]*|{own.addresses}|; s|_netdev|write-back|' /etc/fstab)
+            echo "$line" > /mnt/fstab; mount $M; touch $M/f""")
+        assert fstab.run("umount", str(fstab.directory)).returncode == 0
 
 
 @pytest.mark.mount

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from nokv import default_cluster
 from nokv._guard import need_extra
-from nokv.cli import output, paths
+from nokv.cli import deployed, output, paths
 from nokv.cli.arguments import add_cluster
 from nokv.cli.error_output import Skipped, complain
 from nokv.cli.exit_codes import EXIT_FAILED
@@ -53,8 +53,8 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """Return the addresses of the cluster to use and its id; an empty id accepts any cluster.
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the present
-    mount, the cluster started by `nokv up`, and for a command with --config the node of
-    ./node.toml. The process then uses the certificate of that node: see `use_certificate`.
+    mount, the cluster started by `nokv up`, for a command with --config the node of ./node.toml,
+    and this machine's node. The process then uses that node's certificate: see `use_certificate`.
 
     Raises:
         ConfigError: no cluster is named.
@@ -66,11 +66,14 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
         named = present_cluster()
     if "config" in options and not (named or settings) and default_cluster.find() is None:
         settings = OWN_CONFIG if OWN_CONFIG.exists() else None
+    if not (named or settings):
+        settings = deployed.own_node(options)
     if settings is not None:
         from nokv.server.config import load
 
         config = load(settings)
         use_certificate(config.tls)
+        deployed.use_bucket_keys(settings)
         options.node_token = node_token(config)
         if not named:
             return config.rpc.address, ""
@@ -204,6 +207,8 @@ def admin_secret(options: argparse.Namespace) -> str:
     from nokv.server.config import load
     from nokv.server.keyring import read_keyring
 
+    if not (options.config or OWN_CONFIG.exists()):
+        options.config = deployed.own_node(options)
     path = config_path(options.config)
     options.has_token = True  # it is not that of the present mount's cluster
     if path == OWN_CONFIG:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from nokv.cli.exit_codes import EXIT_USAGE
+from nokv.cli.fstab_lines import options_in, read_lines
 from nokv.cli.main import main
 
 ENVIRONMENT: Final = "/etc/nokv/environment"
@@ -31,9 +32,6 @@ WITHOUT_EFFECT: Final = re.compile(
 OWN_SCOPE: Final = ("systemd-run", "--scope", "--quiet", "--property=DefaultDependencies=no")
 """Runs a program that a shutdown does not stop. It ends when systemd unmounts its directory."""
 
-OPTION: Final = re.compile(r'(?:[^,"]|"[^"]*")+')
-"""One of several options. Quotes may enclose commas."""
-
 
 def mount() -> int:
     """Run `nokv mount` with the arguments of the system's `mount`. Return the exit code."""
@@ -45,7 +43,7 @@ def mount() -> int:
     for flag in ("-n", "-s", "-v"):
         parser.add_argument(flag, action="store_true")
     asked = parser.parse_args()
-    names = [one.replace('"', "") for one in OPTION.findall(asked.options)]
+    names = options_in(asked.options)
     if "remount" in names:
         sys.stderr.write("mount.fuse.nokv: cannot remount: unmount the directory, then mount it\n")
         return EXIT_USAGE
@@ -114,6 +112,8 @@ def umount() -> int:
 
     With -f or -l, the kernel unmounts at once, and nothing waits for the mount's process.
     """
+    from nokv.mounts import real_path
+
     parser = argparse.ArgumentParser(prog="umount.fuse.nokv")
     parser.add_argument("directory", metavar="DIR")
     for flag in ("-f", "-l", "-n", "-r", "-v"):
@@ -123,4 +123,9 @@ def umount() -> int:
     if asked.f or asked.l:
         internal = ["umount", "--internal-only", *sys.argv[1:]]
         return subprocess.run(internal, check=False).returncode
-    return main(["umount", *_environment(), "--", asked.directory])
+    environment = _environment()
+    for line in read_lines(Path("/etc/fstab")):
+        is_readable = line.environment and os.access(line.environment, os.R_OK)
+        if is_readable and real_path(line.field(1)) == real_path(asked.directory):
+            environment = [f"--environment={line.environment}"]
+    return main(["umount", *environment, "--", asked.directory])

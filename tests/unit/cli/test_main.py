@@ -341,7 +341,7 @@ def test_up_takes_over_no_folder_of_the_user(name: str, tmp_path: Path) -> None:
 
 
 def test_up_accepts_as_many_shards_as_a_volume_can_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.cli.admin.up_down._ephemeral", lambda _: 0)
+    monkeypatch.setattr("nokv.cli.admin.up_down._ephemeral", lambda *_: 0)
     assert [main(["up", "--ephemeral", "--shards", count]) for count in ("256", "257")] == [0, 2]
 
 

@@ -6,14 +6,15 @@ import argparse
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nokv import default_cluster
-from nokv.cli import output
+from nokv.cli import deployed, output
 from nokv.cli.admin.up_down import add_kms_key, add_store, new_store
 from nokv.cli.arguments import add_cluster, add_flag
-from nokv.cli.connection import node_token, use_certificate
+from nokv.cli.connection import admin_secret, node_token, use_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import NokvError, UsageError
 
@@ -63,6 +64,9 @@ def _doctor(options: argparse.Namespace) -> int:
             print(f"      {finding.advice}")
         sys.stdout.flush()
 
+    if not options.store and (settings := options.config or deployed.own_node(options)):
+        options.config = settings
+        deployed.use_bucket_keys(settings)
     if options.production and not options.config:
         hint = "run it on each node, with --config /etc/nokv/node.toml"
         raise UsageError("--production needs --config", hint=hint)
@@ -100,7 +104,7 @@ def _check_store(options: argparse.Namespace, on_finding: Callable[[Finding], No
 
 
 def _check_installation(options: argparse.Namespace, on_finding: Callable[[Finding], None]) -> None:
-    from nokv.cli.admin import doctor_cluster, doctor_local, doctor_run
+    from nokv.cli.admin import doctor_boot, doctor_cluster, doctor_local, doctor_run
 
     for finding in doctor_local.machine():
         on_finding(finding)
@@ -121,8 +125,10 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
     except FileNotFoundError:
         text = "not checked: the working directory was removed"
         on_finding(doctor_local.Finding("warning", "disk", text, "name a directory with --dir"))
-    for finding in doctor_local.client_certificate():
+    for finding in (*doctor_boot.order(), *doctor_boot.certificates()):
         on_finding(finding)
+    if deployed.is_unnamed(options):
+        doctor_boot.use_cluster_of_mounts()
     if config is not None:
         use_certificate(config.tls)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
@@ -134,11 +140,32 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
         _check_default_cluster(on_finding)
     elif config is not None:
         _check_cluster_of(config, on_finding)
+    if config is not None and config.tls.enabled:
+        _check_clients(options.config, config, on_finding)
     if options.production and config is not None:
         from nokv.cli.admin import doctor_production
 
         for finding in doctor_production.findings(config, options.config.absolute().parent):
             on_finding(finding)
+
+
+def _check_clients(path: Path, config: NodeConfig, on_finding: Callable[[Finding], None]) -> None:
+    """Warn of connected clients whose certificates expire soon."""
+    import asyncio
+
+    from nokv.cli.admin.doctor_local import Finding
+    from nokv.cli.admin.status_clients import expiring
+    from nokv.client.cluster.connected import ask_all, merged
+    from nokv.wire.tls import connect_context
+
+    answers = []
+    with suppress(OSError):  # other checks report it
+        if default_cluster.is_locked(Path(config.data_dir) / "lock"):
+            secret = admin_secret(argparse.Namespace(config=path.absolute(), cluster=None))
+            asking = ask_all(config.rpc.address, _cluster_id(config), secret, connect_context())
+            answers = asyncio.run(asking)
+    for text in expiring(merged(answers).clients):
+        on_finding(Finding("warning", "clients", text, "make another: nokv certs client"))
 
 
 def _cluster_id(config: NodeConfig) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import os
 import resource
@@ -229,17 +228,6 @@ def _certificate(config: NodeConfig, identity: NodeFile) -> Finding:
         text = f"other users can read it: mode {mode & 0o777:o}"
         return Finding("warning", config.tls.key, text, f"chmod 600 {config.tls.key}")
     return Finding("ok", path, f"valid for {tls.left_s / 86_400:.0f} more days")
-
-
-def client_certificate() -> Iterator[Finding]:
-    """Warn if the certificate of NOKV_TLS_CERT expires soon. Connecting reports other problems."""
-    from nokv.wire.tls import EXPIRY_WARN_S, client_expires_s, files_from_environment
-
-    with contextlib.suppress(ConfigError):
-        files = files_from_environment()
-        if files and (left_s := client_expires_s(files) - time.time()) < EXPIRY_WARN_S:
-            text = f"it expires in {output.duration(left_s)}"
-            yield Finding("warning", files.cert, text, "make another: nokv certs client")
 
 
 def _port(name: str, address: str) -> Finding:

@@ -11,6 +11,7 @@ from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
 from nokv.cli.connection import add_node, find_cluster, found_token
+from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import UsageError
 
@@ -58,6 +59,7 @@ def _status(options: argparse.Namespace) -> int:
         cluster, cluster_id = find_cluster(options)
     else:
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)
+        ignore_certificate(options.dir)
     ok = asyncio.run(
         _look_and_print(cluster, cluster_id, found_token(options), as_json=options.json)
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.connection import admin_secret, find_cluster
+from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.output import table
 
@@ -32,6 +34,7 @@ def show_clients(options: argparse.Namespace) -> int:
 
         options.cluster, options.cluster_id, _ = default_cluster.find_running(options.dir)
         options.config = ClusterFolder(options.dir).first_path / "node.toml"
+        ignore_certificate(options.dir)
     token = admin_secret(options)
     cluster, cluster_id = find_cluster(options)
     clients, missing = merged(asyncio.run(ask_all(cluster, cluster_id, token, connect_context())))
@@ -42,9 +45,23 @@ def show_clients(options: argparse.Namespace) -> int:
         print(report(clients))
     elif not missing:
         print("no client is connected")
+    for text in expiring(clients):
+        output.warn(text)
     for text in missing:
         output.warn(f"the list lacks {output.shown(text)}")
     return EXIT_FAILED if missing else 0
+
+
+def expiring(clients: Sequence[ClientInfo]) -> list[str]:
+    """Return a warning for each certificate that expires soon, the earliest first."""
+    from nokv.wire.tls import expiry_warning
+
+    ends = {(one.certificate_expires_s or 0, one.certificate, one.host) for one in clients}
+    return [
+        f"the certificate {name} at {host} {text}"
+        for end_s, name, host in sorted(ends)
+        if end_s and (text := expiry_warning(end_s))
+    ]
 
 
 def report(clients: Sequence[ClientInfo]) -> str:
@@ -59,7 +76,7 @@ def report(clients: Sequence[ClientInfo]) -> str:
             for name, some in sorted(groups.items(), key=lambda group: -_rate(group[1]))
         ]
         parts.append(_top((title, "clients", "hosts", "requests/s"), sums))
-    head = "host", "credential", "version", "nodes", "connected", "requests/s", "program"
+    head = "host", "credential", "version", "nodes", "connected", "requests/s", "expires", "program"
     return "\n\n".join([*parts, _top(head, [_row(one) for one in clients])])
 
 
@@ -70,7 +87,15 @@ def _top(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
 
 def _row(one: ClientInfo) -> tuple[str, ...]:
     who = one.host, _credential(one), _version(one), ",".join(map(str, one.nodes))
-    return *who, output.duration(one.connected_s), f"{one.requests_per_s:.1f}", _text(one.agent)
+    end_s = one.certificate_expires_s
+    expires = time.strftime("%Y-%m-%d", time.gmtime(end_s)) if end_s else "-"
+    return (
+        *who,
+        output.duration(one.connected_s),
+        f"{one.requests_per_s:.1f}",
+        expires,
+        _text(one.agent),
+    )
 
 
 def _rate(clients: list[ClientInfo]) -> float:

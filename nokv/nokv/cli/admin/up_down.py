@@ -25,6 +25,7 @@ from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.admin.restore_options import add_restore_options, choices_of, print_replayed
 from nokv.cli.arguments import add_flag
+from nokv.cli.deployed import ignore_certificate
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.mount_paths import mounts_of
@@ -217,12 +218,15 @@ def _up(options: argparse.Namespace) -> int:
         raise UsageError(
             "--until and --no-kms-key need --restore", hint="add --restore bucket:latest"
         )
+    foreign = ignore_certificate(None if options.ephemeral else options.dir or default_folder())
+    if options.restore:  # the original's token does not fit the new cluster
+        foreign += [name for name in ("NOKV_TOKEN", "NOKV_TOKEN_FILE") if os.environ.pop(name, "")]
     if options.ephemeral:
         if options.dir is not None:
             raise UsageError(
                 "--dir does not work with --ephemeral", hint="it uses a temporary directory"
             )
-        return _ephemeral(options)
+        return _ephemeral(options, foreign)
     path: Path = options.dir or default_folder()
     store = new_store(options)
     joining, is_complete = _restore(path, store, options) if options.restore else ([], True)
@@ -230,7 +234,7 @@ def _up(options: argparse.Namespace) -> int:
         folder = _start(path, store, options, check_interrupt)
         for member in joining:
             _join(folder, member, options, check_interrupt)
-    _announce(folder, as_json=options.json)
+    _announce(folder, foreign, as_json=options.json)
     if not folder.owns_store:
         _warn_of_store(folder)
     if not is_complete:
@@ -260,9 +264,10 @@ def _restore(path: Path, store: Store, options: argparse.Namespace) -> tuple[lis
         output.warn(text)
     if made.had_tokens and not options.require_token:
         output.warn("the original had access tokens, but these nodes accept clients without one")
+    named = f" --config {quoted(str(path / 'node-1/node.toml'))}" if options.dir else ""
     output.note(
         f"this is the new cluster {made.identity.cluster.cluster}, which frees no space yet",
-        "if the original is permanently gone: nokv volume adopt",
+        f"if the original is permanently gone: nokv volume adopt{named}",
     )
     options.nodes = None
     return ports[1:], made.is_complete
@@ -597,12 +602,14 @@ async def _add_shards(folder: ClusterFolder, count: int) -> None:
             await fs.shards.add()
 
 
-def _announce(folder: ClusterFolder, *, as_json: bool) -> None:
+def _announce(folder: ClusterFolder, foreign: list[str], *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(describe(folder)), flush=True)
         return
     nodes = output.plural(len(folder.present), "node runs", "nodes run")
     print(f"{nodes}; the files are in {folder.path}")
+    if foreign:
+        print("unset", *foreign)
     print(f"export NOKV_CLUSTER={folder.addresses}")
     if _requires_token(folder):
         settings = quoted(str(folder.first_path / "node.toml"))
@@ -629,7 +636,7 @@ def describe(folder: ClusterFolder) -> dict[str, Any]:
     }
 
 
-def _ephemeral(options: argparse.Namespace) -> int:
+def _ephemeral(options: argparse.Namespace, foreign: list[str]) -> int:
     """Run a temporary cluster until a signal arrives or the parent process ends."""
     parent = os.getppid()
     _on_signals(_interrupt)
@@ -643,7 +650,7 @@ def _ephemeral(options: argparse.Namespace) -> int:
             cluster.folder.claim_store()
             if options.shards > 1:
                 asyncio.run(_add_shards(cluster.folder, options.shards))
-            _announce(cluster.folder, as_json=options.json)
+            _announce(cluster.folder, foreign, as_json=options.json)
             _watch(cluster, parent)
     except KeyboardInterrupt:
         return 0
@@ -711,6 +718,7 @@ def _down(options: argparse.Namespace) -> int:
             text = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
             raise UsageError(text, hint="name the one to delete with --dir")
         output.note("NOKV_CLUSTER names another cluster", "to stop that one, name it with --dir")
+    ignore_certificate(folder.path)
     is_shipped = (options.remove and folder.owns_store) or _ship(folder)
     stopped = folder.stop()
     for member in folder.members:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled, set_command
-from nokv.cli.connection import explaining_links, with_client
+from nokv.cli.connection import add_node, explaining_links, with_client
 from nokv.cli.mount_paths import awaiting_if_relative
 from nokv.cli.namespace.outcomes import note_links_out
 from nokv.cli.namespace.trash import print_replaced, replaced_fields
@@ -36,6 +36,7 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("local", type=filled, metavar="DIR", help="a local directory")
     add_path(parser, "path", CREATE, "the path to publish it to")
+    add_node(parser)
     how = parser.add_mutually_exclusive_group()
     add_flag(
         how, "--replace",

@@ -1,0 +1,65 @@
+"""Finds a deployed machine's node, and keeps its certificate away from local clusters."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from nokv import default_cluster
+from nokv.errors import ConfigError
+from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
+
+NODE_CONFIG: Final = Path("/etc/nokv/node.toml")
+
+
+def is_unnamed(options: argparse.Namespace) -> bool:
+    """Return whether a command has no cluster or token from its options, variables or `nokv up`."""
+    return not (
+        options.cluster
+        or getattr(options, "config", None)
+        or os.environ.get("NOKV_CLUSTER")
+        or os.environ.keys() & {"NOKV_TOKEN", "NOKV_TOKEN_FILE"}
+        or default_cluster.find()
+    )
+
+
+def own_node(options: argparse.Namespace) -> Path | None:
+    """Return the settings of this machine's node, if a command has no other cluster and may use it.
+
+    Services and `nokv run` never do, because they would pass the node's rights on to their users.
+    """
+    if "is_service" in options or "sandbox" in options:
+        return None
+    if not (os.access(NODE_CONFIG, os.R_OK) and is_unnamed(options)):
+        return None
+    from nokv.server.config import load
+
+    with suppress(ConfigError):  # the command reports it
+        if not os.access(load(NODE_CONFIG).data_dir, os.R_OK):
+            return None
+    return NODE_CONFIG
+
+
+def ignore_certificate(path: Path | None) -> list[str]:
+    """Unset the variables of TLS, unless the local cluster in a folder uses it. Return them."""
+    from nokv.server.config import load
+    from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
+
+    for settings in path.glob("node-*/node.toml") if path else ():
+        with suppress(ConfigError):  # the node reports it
+            if load(settings, environ={}).tls.enabled:
+                return []
+    return [name for name in (CA_ENV, CERT_ENV, KEY_ENV) if os.environ.pop(name, "")]
+
+
+def use_bucket_keys(settings: Path) -> None:
+    """Use the bucket keys of the service for this machine's node, unless the shell has keys."""
+    own = {*KEY_VARIABLES, *AZURE_VARIABLES, KEYS_ENV, "AWS_PROFILE"}
+    if settings.absolute() == NODE_CONFIG and not os.environ.keys() & own:
+        with suppress(OSError):
+            for name, value in read_variables(NODE_CONFIG.with_name("environment")).items():
+                if name.startswith(("AWS_", "AZURE_")):
+                    os.environ.setdefault(name, value)
