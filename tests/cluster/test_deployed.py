@@ -21,6 +21,8 @@ from nokv.admin import certs
 from nokv.cli import deployed
 from nokv.client import connect
 from nokv.client.cluster import certificate
+from nokv.client.cluster.credential import Credential
+from nokv.client.cluster.token_renewal import greeted
 from nokv.client.sync import connect_sync
 from nokv.local.cluster import LocalCluster, probe
 from nokv.local.folder import CERTS
@@ -86,11 +88,12 @@ def test_only_services_expect_a_late_certificate(cluster, command, code):
     assert (done.returncode, "late.crt" in done.stderr) == (code, True)
 
 
-def test_commands_find_the_node_of_their_machine(capfd, tmp_path):
+def test_commands_find_the_node_of_their_machine(cluster, capfd, tmp_path):
     deployed.NODE_CONFIG.with_name("environment").write_text("AWS_SECRET_ACCESS_KEY=k\nOTHER=1")
     for name in [one for one in os.environ if one.startswith("AWS_") and "METADATA" not in one]:
         del os.environ[name]
     (tmp_path / "d").mkdir()
+    assert nokv(capfd, "token", "cluster").out.strip() == cluster.folder.token
     for command in (
         "status", "status --clients", "member list", "shard list", "volume show", "gc status",
         "gc pending", "publish d /d", "workspace create /w", "quota set /w --entries 9",
@@ -148,6 +151,8 @@ def test_a_running_client_switches_to_a_renewed_certificate(cluster, monkeypatch
             while b'client="new"' not in probe(cluster.members[0].http_address, "/metrics")[1]:
                 await fs.stat("/renewed")
             assert await fs.read_bytes("/renewed") == b"before"
+            async with greeted(fs.core.router, Credential(b""), 30) as other:  # as for a new token
+                assert other.tls is fs.core.router.tls
 
     asyncio.run(main())
 

@@ -63,7 +63,7 @@ class Client:
         core = cluster.make_core(
             cluster.addresses, job_config(1 if self.is_mount else RANKS * machines)
         )
-        core.router.tls = "simulated"
+        core.router.credential.tls = "simulated"
         self.fs = AsyncClient(core, core.options)
 
     async def start(self):
