@@ -14,6 +14,7 @@ from tests.cluster.conftest import Done, client
 
 from nokv import connect, connect_sync
 from nokv.cli.main import main
+from nokv.client.cluster.shipping import set_switch
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import ForeignVolume
 from nokv.local.cluster import LocalCluster
@@ -320,6 +321,24 @@ def test_doctor_approves_only_a_backup_that_works_on_each_shard(laptops):
     with old.blocked(1):
         old.write("/far/a")
         wait_until(lambda: backup_level(old) == "warning")
+
+
+@pytest.mark.more
+def test_doctor_does_not_approve_a_backup_that_never_ran(laptops):
+    old, _, _ = laptops
+    old.up("--nodes", 1)
+    old("backup", "continuous", "off")
+    old.main("down", "--dir", old.path)
+    config = old.path / "node-1/node.toml"
+    config.write_text(config.read_text().replace("[worker]", "[worker]\nenabled = false"))
+    old.up()
+
+    async def switch_on():
+        async with connect(old.folder.addresses, token=old.folder.token) as fs:
+            await set_switch(fs.core, is_on=True)
+
+    asyncio.run(switch_on())
+    assert backup_level(old) == "warning"
 
 
 def test_a_disk_that_was_set_back_refuses_writes_until_the_operator_decides(laptops, tmp_path):
