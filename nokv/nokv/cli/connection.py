@@ -60,6 +60,7 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
         ConfigError: no cluster is named.
         Unavailable: the cluster of `nokv up` is stopped.
     """
+    guard_exported_secret()
     named: str = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     settings: Path | None = getattr(options, "config", None)
     if not (named or settings or getattr(options, "has_token", False)):
@@ -92,17 +93,37 @@ def use_certificate(tls: TlsConfig) -> None:
         os.environ.update({CA_ENV: tls.ca, CERT_ENV: tls.cert, KEY_ENV: tls.key})
 
 
+def read_secret(data_dir: Path) -> str:
+    """Return a node's admin secret. From now on, this process sends it to no other cluster."""
+    from nokv.server.datadir import read_identity
+    from nokv.server.keyring import read_keyring
+    from nokv.wire.secret import CLUSTER_OF_SECRET
+
+    secret = read_keyring(data_dir).newest
+    CLUSTER_OF_SECRET[secret.encode()] = read_identity(data_dir).cluster.cluster
+    return secret
+
+
+def guard_exported_secret() -> None:
+    """Keep the secret of `nokv up` from other clusters, also if the environment has it."""
+    if {"NOKV_TOKEN", "NOKV_TOKEN_FILE"} & os.environ.keys():
+        with contextlib.suppress(NokvError, ImportError):  # a client may lack a node's packages
+            if default_cluster.find():
+                from nokv.local.folder import ClusterFolder
+
+                read_secret(ClusterFolder(default_cluster.default_folder()).first_path / "data")
+
+
 def node_token(config: NodeConfig) -> str:
     """Return the admin secret, if a command that names a node needs it and can read it.
 
     It needs it if the node requires a token, or if the environment has one with fewer rights.
     """
-    from nokv.server.keyring import read_keyring
     from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV
 
     if config.auth.required or TOKEN_ENV in os.environ or TOKEN_FILE_ENV in os.environ:
         with contextlib.suppress(DataDirectoryError):
-            return read_keyring(config.data_dir).newest
+            return read_secret(Path(config.data_dir))
     return ""
 
 
@@ -205,7 +226,6 @@ def admin_secret(options: argparse.Namespace) -> str:
         if given and not is_scoped(given.encode()):
             return given
     from nokv.server.config import load
-    from nokv.server.keyring import read_keyring
 
     if not (options.config or OWN_CONFIG.exists()):
         options.config = deployed.own_node(options)
@@ -216,7 +236,7 @@ def admin_secret(options: argparse.Namespace) -> str:
             _note_own_config()
         options.config = path
     try:
-        return read_keyring(load(path).data_dir).newest
+        return read_secret(Path(load(path).data_dir))
     except DataDirectoryError as error:
         if isinstance(error.__cause__, PermissionError):
             hint = "this command needs the admin secret: run it as root, or as the node's user"
@@ -237,7 +257,7 @@ def act_as_operator(options: argparse.Namespace) -> None:
     from nokv.wire.secret import is_scoped, token_from_environment
 
     secret = token_from_environment()
-    if not secret and (local := default_cluster.find()):
+    if not secret and (local := default_cluster.find()) and local.running:
         from nokv.local.folder import ClusterFolder
 
         if find_cluster(options)[0] == local.addresses:

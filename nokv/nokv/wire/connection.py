@@ -13,6 +13,7 @@ import os
 import ssl
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, cast
 
 from msgspec import Struct
@@ -35,6 +36,7 @@ from nokv.wire.codec import decode_error
 from nokv.wire.framing import FrameParser, frame
 from nokv.wire.identity import identity_of
 from nokv.wire.rpc import (
+    PROTOCOL,
     RENEWAL_WAIT_S,
     CloseWatch,
     ErrorReply,
@@ -50,10 +52,11 @@ from nokv.wire.rpc import (
     Request,
     RequestBody,
     ResponseBody,
+    Role,
     request_codec,
     response_codec,
 )
-from nokv.wire.secret import is_scoped
+from nokv.wire.secret import CLUSTER_OF_SECRET, is_scoped
 from nokv.wire.tls import (
     CA_ENV,
     CLIENT_HINT,
@@ -190,12 +193,15 @@ class RpcConnection(asyncio.Protocol):
         if tls is None and is_scoped(hello.token) and not is_loopback(host):
             message = f"a token needs TLS, because {address} is not a loopback address"
             raise Forbidden(message, hint=f"name the cluster's authority in {CA_ENV}")
+        owner = CLUSTER_OF_SECRET.get(hello.token, "")
+        if owner and tls is None:
+            await cls._ask_for_cluster(address, owner, shard, timeout_s)
         loop = asyncio.get_running_loop()
         connection = cls(address, shard, on_close)
         begun_s = loop.time()
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                await connection._open(tls, limit, queue_s)
+                await connection._open(tls, limit, queue_s, owner)
                 reply = await connection.call(hello, timeout_s=timeout_s + queue_s)
             if not isinstance(reply, HelloReply):
                 message = f"{address} answered a hello with {type(reply).__name__}"
@@ -242,8 +248,20 @@ class RpcConnection(asyncio.Protocol):
         connection.leader = reply.leader
         return connection
 
+    @classmethod
+    async def _ask_for_cluster(
+        cls, address: str, cluster: str, shard: int, timeout_s: float
+    ) -> None:
+        """Raise WrongCluster unless a node claims to be of this cluster. Send no secret."""
+        hello = Hello(PROTOCOL, cluster, role=Role.ADMIN)
+        try:
+            with suppress(Forbidden):  # every release checks the cluster before the secret
+                (await cls.connect(address, hello, shard=shard, timeout_s=timeout_s)).abort()
+        except WrongCluster as error:
+            raise _withheld(address, error.message) from None
+
     async def _open(
-        self, tls: ssl.SSLContext | None, limit: asyncio.Timeout, queue_s: float
+        self, tls: ssl.SSLContext | None, limit: asyncio.Timeout, queue_s: float, cluster: str
     ) -> None:
         host, port = parse_address(self.address)
         if tls is None:
@@ -262,6 +280,9 @@ class RpcConnection(asyncio.Protocol):
             raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
         if not self.closed:
             self.connection_made(secure)
+            found = cluster and identity_of(secure.get_extra_info("peercert")).cluster
+            if found != cluster:
+                raise _withheld(self.address, f"this is cluster {found}, not {cluster!r}")
 
     def check_certificate(self, reply: HelloReply) -> None:
         """Raise WrongCluster unless the node's certificate matches its answer."""
@@ -579,3 +600,11 @@ class RpcConnection(asyncio.Protocol):
         self._waiting.clear()
         if self._on_close is not None:
             self._on_close(error)
+
+
+def _withheld(address: str, reason: str) -> WrongCluster:
+    hint = (
+        "name one of its nodes with --config, or put its secret into NOKV_TOKEN;"
+        " for the cluster of this secret, leave out --cluster and unset NOKV_CLUSTER"
+    )
+    return WrongCluster(f"the admin secret was not sent to {address}: {reason}", hint=hint)

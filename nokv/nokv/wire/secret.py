@@ -24,6 +24,10 @@ _SECRET: Final = re.compile(SECRET_PREFIX + r"[\w-]{43}")
 _FILE_BYTES_MAX: Final = 4096
 _PREFIX: Final = SECRET_PREFIX.encode()
 
+CLUSTER_OF_SECRET: Final[dict[bytes, str]] = {}
+"""The admin secrets that a command has read from a node's files, each with its cluster's id.
+No connection of this process sends one to a node of another cluster."""
+
 
 @dataclass(eq=False)
 class TokenFile:

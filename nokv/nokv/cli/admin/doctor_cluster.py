@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
 from nokv.cli.admin.status import lacks_space
+from nokv.cli.connection import guard_exported_secret
 from nokv.cli.namespace.retention import retaining
 from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
@@ -65,6 +66,7 @@ def run(
         backup_every_ms: interval of scheduled backups; 0: there is no schedule.
         token: the admin secret; empty: the one that the environment names, if any.
     """
+    guard_exported_secret()
     asyncio.run(_run(cluster, on_finding, cluster_id, backup_every_ms, token))
 
 

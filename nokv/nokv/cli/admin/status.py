@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
-from nokv.cli.connection import add_node, find_cluster, found_token
+from nokv.cli.connection import add_node, find_cluster, found_token, guard_exported_secret
 from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import UsageError
@@ -58,6 +58,7 @@ def _status(options: argparse.Namespace) -> int:
     if options.dir is None:
         cluster, cluster_id = find_cluster(options)
     else:
+        guard_exported_secret()
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)
         ignore_certificate(options.dir)
     ok = asyncio.run(

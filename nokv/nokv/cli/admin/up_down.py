@@ -25,6 +25,7 @@ from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.admin.restore_options import add_restore_options, choices_of, print_replayed
 from nokv.cli.arguments import add_flag
+from nokv.cli.connection import read_secret
 from nokv.cli.deployed import ignore_certificate
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
@@ -458,6 +459,10 @@ def _settings(options: argparse.Namespace) -> dict[str, bool]:
     return {"auth.required": True} if options.require_token else {}
 
 
+def _secret(folder: ClusterFolder) -> str:
+    return read_secret(folder.first_path / "data")
+
+
 def _requires_token(folder: ClusterFolder) -> bool:
     from nokv.server.config import load
 
@@ -471,7 +476,7 @@ def _warn_of_store(folder: ClusterFolder) -> None:
     from nokv.cli.admin.doctor_cluster import check_store
 
     try:
-        finding = asyncio.run(check_store(folder.addresses, folder.token))
+        finding = asyncio.run(check_store(folder.addresses, _secret(folder)))
     except NokvError as error:
         output.warn(f"the object store was not checked: {output.shown(str(error))}")
         return
@@ -596,7 +601,7 @@ def _wait_upgraded(folder: ClusterFolder, check_interrupt: Callable[[], None]) -
 async def _add_shards(folder: ClusterFolder, count: int) -> None:
     from nokv.client.connect import connect
 
-    async with connect(folder.addresses, token=folder.token) as fs:
+    async with connect(folder.addresses, token=_secret(folder)) as fs:
         finished = sum(not (one.ending or one.adding) for one in await fs.shards.list())
         for _ in range(finished, count):
             await fs.shards.add()
@@ -758,7 +763,7 @@ def _ship(folder: ClusterFolder) -> bool:
 
     async def ship() -> None:
         config, tls = ClientConfig(deadline_s=SHIP_S), files_from_environment(folder.environment)
-        async with connect(folder.addresses, config=config, tls=tls, token=folder.token) as fs:
+        async with connect(folder.addresses, config=config, tls=tls, token=_secret(folder)) as fs:
             await flush(fs.core, check=True)
 
     running = [member for member in folder.members if folder.pid(member.node)]

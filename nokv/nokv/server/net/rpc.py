@@ -693,6 +693,14 @@ class Connection(asyncio.Protocol):
         self._send(request.id, error_reply(error))
         self.end()
 
+    def _without_secret(self, hello: Hello) -> NokvError:
+        """Return the refusal from which a command learns whether its secret is for this cluster."""
+        try:
+            self._server.handler.hello(hello)
+        except NokvError as error:
+            return error
+        return Forbidden("the admin secret is missing")
+
     def _greet(self, request: Request) -> None:
         """Handle the first request of a connection, which must be a hello."""
         if not isinstance(request.body, Hello):
@@ -710,6 +718,9 @@ class Connection(asyncio.Protocol):
             message = f"this node has reached its limit of {limit} connections"
             hint = "close other clients, or raise rpc.connections_max on the nodes"
             self.dismiss(Overloaded(message, hint=hint), request.id)
+            return
+        if hello.role == Role.ADMIN and not hello.token:
+            self.dismiss(self._without_secret(hello), request.id)
             return
         try:
             server.clients.enter(self, hello, self._transport)
