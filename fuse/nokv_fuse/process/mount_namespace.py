@@ -199,7 +199,7 @@ def hint_for_namespaces() -> str:
         if _sysctl(name) == closed:
             return f"allow it: sudo sysctl {name}={opened}"
     if os.geteuid() and _sysctl("kernel.apparmor_restrict_unprivileged_userns") == "1":
-        return "give nokv an AppArmor profile with `userns`: see docs/guides/installation.md"
+        return "give nokv an AppArmor profile with `userns`: see Install NoKV in the manual"
     return ""
 
 
