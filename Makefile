@@ -250,6 +250,7 @@ $(VENV)/python-lowest/.installed: $(LOWEST_LOCK) pyproject.toml | $(STAMP)
 ## make test-pythons  quick unit tests, a cluster and mounts on each of PYTHONS="3.12 3.13 3.14 lowest"
 .PHONY: test-pythons
 test-pythons: $(PYTHONS:%=$(VENV)/python-%/.installed)
+	@sh deploy/system-packages.sh programs >/dev/null
 	@failed=; for folder in $(^D); do \
 		echo "== $$folder"; \
 		$$folder/bin/python -m pytest $(PARALLEL) $(EACH_CHANGE) $(QUICK) || failed="$$failed $$folder"; \
