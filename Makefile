@@ -25,6 +25,7 @@ LIBRARIES_LOCK := requirements/libraries.lock
 OLDEST_TORCH_LOCK := requirements/oldest-torch.lock
 LOWEST_LOCK := requirements/lowest.lock
 SPARK_LOCK := requirements/spark.lock
+ANSIBLE_LOCK := requirements/ansible.lock
 SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
 PROJECT := $(VENV)/.project
@@ -265,6 +266,18 @@ test-kernels: venv
 	@sh tests/kernels/boot.sh $(BIN)/python -m pytest --target test-kernels -v --timeout 1200 \
 		tests/posix/test_modes.py $(ARGS)
 
+$(VENV)/ansible/.installed: $(ANSIBLE_LOCK) | $(STAMP)
+	@echo "== installing $< in $(@D)"
+	@$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(@D)
+	@$(UV_INSTALL) --require-hashes --exact --compile-bytecode -r $<
+	@touch $@
+
+## make test-hosts   the playbook and the manual's deployment on four machines with systemd; as root
+.PHONY: test-hosts
+test-hosts: $(VENV)/ansible/.installed
+	@for packages in hosts promtool; do sh deploy/system-packages.sh $$packages >/dev/null; done
+	@$(BIN)/python -m pytest --target test-hosts --timeout 1800 --durations 10 tests/hosts $(ARGS)
+
 # The servers that `make test-stores` starts, one after the other.
 SERVERS ?= minio minio-2024 seaweedfs garage ceph azurite
 
@@ -400,6 +413,7 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(LIBRARIES_LOCK) requirements/libraries.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(OLDEST_TORCH_LOCK) requirements/oldest-torch.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(SPARK_LOCK) requirements/spark.in
+	@$(UV_COMPILE) --output-file $(ANSIBLE_LOCK) requirements/ansible.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.

@@ -7,6 +7,7 @@
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
 #   system-packages.sh console   that Python, Chromium with a font, git, and npm, which fetches axe-core
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
+#   system-packages.sh hosts     that Python, and what builds and reaches Debian machines for tests
 #   system-packages.sh promtool  that Python, and promtool, which tests the alerts
 #   system-packages.sh qemu      that Python, QEMU, and the keys that sign Debian's kernel
 #   system-packages.sh spark     that Python, Java, and Maven, which fetches Spark's client for S3
@@ -84,6 +85,17 @@ if [ "${1:-build}" = qemu ]; then
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing for the tests on another kernel (Debian, Ubuntu: apt install $*)" >&2
         exit 1
+    fi
+fi
+
+if [ "${1:-build}" = hosts ]; then
+    set --
+    for pair in curl debootstrap git openssl ip:iproute2 ssh:openssh-client; do
+        command -v "${pair%:*}" >/dev/null || set -- "$@" "${pair#*:}"
+    done
+    [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || set -- "$@" debian-archive-keyring
+    if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
+        echo "Missing, so no machines are booted: $*" >&2
     fi
 fi
 

@@ -15,6 +15,7 @@ MARKERS = {
     "job": "test-jobs",
     "libraries": "test-libraries",
     "kernels": "test-kernels",
+    "hosts": "test-hosts",
     "planted": "bugs",
     "stock": "bugs",
     "images": "test-images",

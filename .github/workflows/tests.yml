@@ -52,6 +52,7 @@ jobs:
           - test-libraries
           - test-pythons
           - test-kernels
+          - test-hosts
           - bugs
     steps:
       - uses: actions/checkout@v6

@@ -1,0 +1,40 @@
+- name: Write the unit
+  ansible.builtin.import_tasks: unit.yml
+  vars:
+    _unit: nokv-mount@.service
+    _action: mount-unit
+
+- name: Correct the order at boot and shutdown, for all lines of NoKV in fstab
+  ansible.builtin.replace:
+    path: /etc/fstab
+    regexp: '^([ \t]*[^#\s]\S*[ \t]+\S+[ \t]+(?:fuse\.)?nokv[ \t]+(?!\S*{{ item }})\S+)'
+    replace: '\1,{{ item }}'
+  loop: "{{ _fstab_order }}"
+  when: _here.fstab | length > 0
+  diff: false # Other lines may have passwords.
+
+- name: Let systemd read the unit and fstab
+  ansible.builtin.systemd_service:
+    daemon_reload: true
+
+- name: Reload the mounts that run an earlier installation
+  ansible.builtin.command:
+    cmd: /opt/nokv/bin/python -I -
+    stdin: "{{ lookup('file', 'reload.py') }}"
+  register: _reloads
+  changed_when: _reloads.rc == 0 and (_reloads.stdout | from_json).reloaded | length > 0
+
+- name: Set up each mount
+  ansible.builtin.include_tasks: mount.yml
+  loop: "{{ _mounts }}"
+  vars:
+    _in_fstab: "{{ item.fstab | default(item.path in _here.fstab) | bool }}"
+    _options: "{{ ['subdir=' ~ item.subdir | default('/')] + item.get('options', '').split(',') | select | list }}"
+    _escaped: "{{ item.path[1:] | replace('-', _dash) | replace('/', '-') }}"
+    _dash: '\x2d'
+
+- name: List the mounts that keep their old version until they are mounted again
+  ansible.builtin.debug:
+    msg:
+      not_reloaded: "{{ (_reloads.stdout | from_json).refused }}"
+  when: (_reloads.stdout | from_json).refused | length > 0

@@ -1,0 +1,112 @@
+"""Jobs keep their checkpoints through an upgrade, reboots, a power cut and a new admin secret."""
+
+import time
+from pathlib import Path
+
+import pytest
+from tests.hosts import checks, services, software
+from tests.hosts.checks import CONFIG, WITH_KEYS
+from tests.hosts.machines import boot, until
+from tests.hosts.playbook import Playbook
+
+pytestmark = pytest.mark.hosts
+
+MOUNTS = {
+    "service": {},
+    "fstab": {"fstab": True},
+    "write-back": {"fstab": True, "options": "write-back,force"},
+}
+JOB = """
+[Unit]
+After=remote-fs.target
+[Service]
+ExecStart=python3 /root/job.py /mnt/%i /root/%i.ledger
+[Install]
+WantedBy=multi-user.target
+"""
+CRITICAL = 'ALERTS{severity="critical", alertstate="firing"}'
+
+
+def start_jobs(machine):
+    machine.write("job.py", Path(__file__).with_name("job.py").read_text())
+    machine.write("/etc/systemd/system/job@.service", JOB)
+    for name in MOUNTS:
+        machine.run(f"touch {name}.ledger; systemctl enable --now job@{name}")
+
+
+def wait_for_checkpoints(machine):
+    def counts():
+        script = "systemctl status job@$name >&2; wc -l < $name.ledger"
+        return machine.run(f"for name in {' '.join(MOUNTS)}; do {script}; done").split()
+
+    before = counts()
+    until(lambda: all(map(str.__ne__, before, counts())), "each job saves a checkpoint")
+
+
+def upgrade(network, playbook, wheel):
+    until(lambda: services.query(network, "sum(up) == 3"), "Prometheus sees all nodes")
+    begun_s = time.monotonic() + 1
+    run = playbook.run(nokv_wheel=wheel)
+    assert all(wheel.name.split("-")[1] in one["build"] for one in checks.status(network))
+    assert [checks.stats(network.compute, f"/mnt/{one}")["reloads"] for one in MOUNTS] == [1] * 3
+    assert '"not_reloaded"' not in run.output
+    checks.check_units(network)
+    window = f"[{int(time.monotonic() - begun_s)}s:1s]"
+    assert services.query(network, f"min_over_time(sum(nokv_shard_ready){window}) >= 2")
+    assert services.query(network, f"min_over_time(sum(up){window}) >= 2")
+
+
+def cut_power(network):
+    assert not services.query(network, f"last_over_time({CRITICAL}[1h])")
+    for machine in reversed(network.machines):
+        machine.cut_power()
+    until(lambda: services.query(network, CRITICAL), "a critical alert fires")
+    boot(*network.machines)
+    checks.wait_until_ready(network)
+    until(lambda: not services.query(network, CRITICAL), "the alert ends")
+
+
+def replace_secret(network):
+    def is_admitted(secret):
+        script = f"{WITH_KEYS} NOKV_TOKEN={secret} nokv token list"
+        return network.compute.attempt(script).returncode == 0
+
+    old = network.nodes[0].run(f"nokv token cluster {CONFIG}")
+    assert is_admitted(old)
+    network.nodes[0].run(f"nokv token rotate {CONFIG}")
+    (new,) = {node.run(f"nokv token cluster {CONFIG}") for node in network.nodes}
+    assert is_admitted(new)
+    assert not is_admitted(old)
+
+
+def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
+    playbook, compute = Playbook(network, software.released("wheel")), network.compute
+    playbook.variables["nokv_mounts"] = [
+        {"path": f"/mnt/{name}", "subdir": f"/{name}", **more} for name, more in MOUNTS.items()
+    ]
+    playbook.run()
+    assert all("0.4.0" in one["build"] for one in checks.status(network))
+    services.start_prometheus(network, [f"{node.address}:7301" for node in network.nodes])
+    start_jobs(compute)
+    wait_for_checkpoints(compute)
+
+    upgrade(network, playbook, wheel)
+    wait_for_checkpoints(compute)
+
+    for machine in network.machines:
+        machine.shut_down()
+        boot(machine)
+        checks.wait_until_ready(network)
+        wait_for_checkpoints(compute)
+    assert compute.run("cat *.ledger").count("/last-") == len(MOUNTS)
+
+    cut_power(network)
+    wait_for_checkpoints(compute)
+
+    replace_secret(network)
+    wait_for_checkpoints(compute)
+
+    compute.run("systemctl stop 'job@*'; sha256sum --check --strict --quiet *.ledger")
+    for machine in network.machines:
+        assert not machine.run("systemctl --failed --no-legend")
+    assert playbook.run(nokv_wheel=wheel).changes == 0
