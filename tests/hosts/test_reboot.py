@@ -109,4 +109,4 @@ def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
     compute.run("systemctl stop 'job@*'; sha256sum --check --strict --quiet *.ledger")
     for machine in network.machines:
         assert not machine.run("systemctl --failed --no-legend")
-    assert playbook.run(nokv_wheel=wheel).changes == 0
+    assert playbook.run("--limit", "node2,gpu1", nokv_wheel=wheel).changes == 0

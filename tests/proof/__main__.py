@@ -19,7 +19,7 @@ UNTRIED = Path(__file__).with_name("untried.txt")
 FINISHING_MINUTES = 25
 """After the last start, running steps get so long."""
 FILES_AT_ONCE = 2
-NAMES = (*steps.CAMPAIGNS, "model", "test-libraries", "test-jobs")
+NAMES = (*steps.CAMPAIGNS, "model", "test-libraries", "test-jobs", "reboot")
 
 
 def parse() -> argparse.Namespace:
@@ -45,9 +45,13 @@ def choose(only: list[str], seed: int) -> tuple[list[str], dict[str, list[str]]]
     untried = files & set(UNTRIED.read_text().splitlines())
     names = [*NAMES, *turns.in_order(files - untried, changed, turns.commits() + seed)]
     left_out = {"they are listed in tests/proof/untried.txt": sorted(untried)} if untried else {}
-    if not turns.has_subject_changed(Path("tests/libraries"), changed):
-        names.remove("test-libraries")
-        left_out["its subject has not changed lately"] = ["test-libraries"]
+    for name, is_due in (
+        ("test-libraries", turns.has_subject_changed(Path("tests/libraries"), changed)),
+        ("reboot", turns.has_boot_changed(changed)),
+    ):
+        if not is_due:
+            names.remove(name)
+            left_out.setdefault("the subject has not changed lately", []).append(name)
     return names, left_out
 
 
@@ -78,12 +82,12 @@ def main() -> int:
     shutil.rmtree(LOGS, ignore_errors=True)
     planned: list[Step] = []
 
-    def run(title: str, group: list[Step], at_once: int = 1) -> None:
+    def run(title: str, group: list[Step], at_once: int = 1, *, late: bool = False) -> None:
         if chosen := [step for step in group if step.name in names]:
             if not runner.has_failed:
                 print(f"== {title}", flush=True)
             planned.extend(chosen)
-            runner.run(chosen, at_once)
+            runner.run(chosen, at_once, late=late)
 
     if steps.CAMPAIGNS.keys() & names:
         with ExitStack() as stack:
@@ -93,6 +97,7 @@ def main() -> int:
             run(f"campaigns in {hosts}", campaigns)
     run("model and libraries", [steps.model(given.seed), steps.target("test-libraries")], 2)
     run("jobs", [steps.target("test-jobs")])
+    run("machines with systemd", [steps.reboot()], late=True)
     files = [
         steps.long_tests(one, is_required=one in given.only) for one in names if one not in NAMES
     ]

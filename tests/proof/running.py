@@ -107,9 +107,12 @@ class Runner:
     now_s: Callable[[], float] = time.monotonic
     has_failed: bool = False
 
-    def run(self, steps: Sequence[Step], at_once: int = 1) -> None:
-        """Run the steps in their order. Then repeat each undecided one alone."""
-        self._run_all(steps, at_once, self.last_start_s)
+    def run(self, steps: Sequence[Step], at_once: int = 1, *, late: bool = False) -> None:
+        """Run the steps in their order. Then repeat each undecided one alone.
+
+        With `late`, they may also start after `last_start_s`.
+        """
+        self._run_all(steps, at_once, self.end_s if late else self.last_start_s)
         undecided = [one for one in steps if one.outcomes and one.outcomes[0] in UNDECIDED]
         self._run_all(undecided, 1, self.end_s)
 

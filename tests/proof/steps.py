@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -66,11 +67,17 @@ def model(seed: int) -> Step:
     return Step("model", lambda _: [*command, "--start", seed * SEEDS_OF_MODEL], LIMIT_S)
 
 
-def target(name: str) -> Step:
+def target(name: str, *arguments: str) -> Step:
     """Return a make target that passes ARGS to pytest."""
-    return Step(
-        name, lambda to: ["make", "-s", name, f"ARGS={shlex.join(_judged(to))}"], LIMIT_S, by_pytest
-    )
+
+    def command(to: Path) -> list[str]:
+        return ["make", "-s", name, f"ARGS={shlex.join([*_judged(to), *arguments])}"]
+
+    return Step(name, command, LIMIT_S, by_pytest)
+
+
+def reboot() -> Step:
+    return replace(target("test-hosts", "-k", "test_reboot.py"), name="reboot")
 
 
 def long_tests(file: str, *, is_required: bool = False) -> Step:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from tests.proof import steps, turns
-from tests.proof.__main__ import UNTRIED, report
+from tests.proof.__main__ import UNTRIED, choose, report
 from tests.proof.deadlines import Deadlines
 from tests.proof.running import Outcome, Runner, Step, is_proved
 
@@ -139,7 +139,29 @@ def test_changed_subjects_come_first_and_the_others_in_turn():
     assert turns.in_order(files, changed, 1) == [named, mirrored, mounted, *others[::-1]]
 
 
+@pytest.mark.parametrize(
+    ("file", "is_due"),
+    [
+        ("nokv/nokv/server/nokv.service", True),
+        ("fuse/nokv_fuse/nokv-mount@.service", True),
+        ("fuse/nokv_fuse/process/serve.py", True),
+        ("nokv/nokv/cli/fstab.py", True),
+        ("nokv/nokv/client/fs.py", False),
+    ],
+)
+def test_machines_reboot_if_their_start_or_end_has_changed(file, is_due, monkeypatch):
+    monkeypatch.setattr(turns, "changed_lately", lambda: {file})
+    monkeypatch.setattr(steps, "long_files", set)
+    assert (steps.reboot().name in choose([], 0)[0]) == is_due
+
+
+def test_a_step_can_be_exempt_from_the_last_start(runner):
+    runner.run(planned := [step("a", spend(50)), step("b", "true")], late=True)
+    assert is_proved(planned)
+
+
 def test_the_lists_name_what_exists():
     paths = [one for folder, subjects in turns.SUBJECTS.items() for one in (folder, *subjects)]
+    paths += turns.BOOT
     paths += [line for line in UNTRIED.read_text().splitlines() if not line.startswith("#")]
     assert not [path for path in paths if not (ROOT / path).exists()]

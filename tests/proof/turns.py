@@ -28,6 +28,17 @@ SUBJECTS = {
 }
 """The source that a folder tests. The folders of `tests/unit` mirror theirs."""
 
+BOOT = (
+    "deploy/ansible/",
+    "docs/guides/operations/compute-nodes.md",
+    "fuse/nokv_fuse/process/",
+    "nokv/nokv/cli/fstab.py",
+    "nokv/nokv/cli/mount/mount.py",
+    "nokv/nokv/mounts.py",
+    "tests/hosts/",
+)
+"""Besides the units: the lines of fstab, the mount's start and end, and their test."""
+
 
 def _git(*arguments: str) -> str:
     """Return the output of git; nothing if this is a source archive."""
@@ -58,6 +69,10 @@ def has_subject_changed(folder: PurePath, changed: Collection[str]) -> bool:
         subjects = ["/".join([one, *below]) for one in (f"nokv/nokv/{top}", f"{top}/nokv_{top}")]
     prefixes = tuple(f"{one.rstrip('/')}/" for one in (folder.as_posix(), *subjects))
     return any(one.startswith(prefixes) and "/test_" not in one for one in changed)
+
+
+def has_boot_changed(changed: Collection[str]) -> bool:
+    return any(one.startswith(BOOT) or one.endswith(".service") for one in changed)
 
 
 def in_order(files: Collection[str], changed: Collection[str], turn: int) -> list[str]:
