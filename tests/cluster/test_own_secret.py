@@ -1,5 +1,6 @@
 """A command sends the admin secret that it has found only to the cluster of that secret."""
 
+import asyncio
 import fcntl
 import urllib.request
 
@@ -7,11 +8,12 @@ import pytest
 
 from nokv.cli.main import main
 from nokv.default_cluster import default_folder
+from nokv.errors import WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import create
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Hello
-from nokv.wire.secret import CLUSTER_OF_SECRET
+from nokv.wire.secret import CLUSTER_OF_SECRET, hello_with
 
 pytestmark = [pytest.mark.cluster, pytest.mark.more]
 
@@ -78,6 +80,12 @@ def test_its_cluster_gets_it_under_any_name(nokv_cluster, sent):
         with urllib.request.urlopen(f"http://{own.members[0].http_address}/metrics") as page:
             counts = [line.split()[-1] for line in page if line.startswith(b"nokv_rpc_hostile")]
         assert counts == [b"0"]
+        old = own.folder.token
+        assert main(["token", "rotate"]) == 0
+        new = hello_with(own.folder.token.encode(), "", "test")
+        with pytest.raises(WrongCluster):
+            asyncio.run(RpcConnection.connect(nokv_cluster.members[0].rpc_address, new))
+        assert sent == {(alias, old), (own.addresses, old), (own.addresses, own.folder.token)}
 
 
 def test_with_tls_the_certificate_decides(sent, monkeypatch):

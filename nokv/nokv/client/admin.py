@@ -80,6 +80,7 @@ from nokv.wire.rpc import (
     StatusReply,
     TransferLeadership,
 )
+from nokv.wire.secret import CLUSTER_OF_SECRET
 from nokv.wire.sessionless import proposal, result_of
 from nokv.wire.tls import TlsFiles, connect_context
 
@@ -385,6 +386,8 @@ class Admin:
             await self._run(BeginSecretChange(known.step, current, hash_secret(secret)))
         addresses = [node.address for node in self._router.nodes]
         await self._router.close()
+        if cluster := CLUSTER_OF_SECRET.get(self._token.encode()):
+            CLUSTER_OF_SECRET[secret.encode()] = cluster
         self._token = secret
         self._router = Router(addresses, agent="nokv admin", tls=self._tls, token=secret.encode())
         await self.__aenter__()
