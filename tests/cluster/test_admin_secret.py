@@ -139,6 +139,8 @@ def test_both_secrets_work_and_then_the_old_one_ends_everywhere(cluster, nokv, t
             ending = [await reach(cluster, old, *place) for place in places]
             staying = [await reach(cluster, new, *place) for place in places]
             await leaver.utime("/data/v")
+            listed = {one.agent: one.has_old_secret for one in (await admin.clients()).clients}
+            assert (listed[""], listed["nokv admin"]) == (True, False)
             assert await admin.finish_secret_change() == ()
             for place, ended, connection in zip(places, ending, staying, strict=True):
                 with pytest.raises((TokenRefused, Unavailable)):

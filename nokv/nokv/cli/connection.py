@@ -99,9 +99,9 @@ def read_secret(data_dir: Path) -> str:
     from nokv.server.keyring import read_keyring
     from nokv.wire.secret import CLUSTER_OF_SECRET
 
-    secret = read_keyring(data_dir).newest
-    CLUSTER_OF_SECRET[secret.encode()] = read_identity(data_dir).cluster.cluster
-    return secret
+    keyring, cluster = read_keyring(data_dir), read_identity(data_dir).cluster.cluster
+    CLUSTER_OF_SECRET.update({one.encode(): cluster for one in (keyring.current, keyring.newest)})
+    return keyring.newest
 
 
 def guard_exported_secret() -> None:

@@ -35,6 +35,7 @@ class Connected(Lenient, frozen=True):
     requests_per_s: float
     expires_s: float | None = None
     """When the certificate expires, since the epoch."""
+    has_old_secret: bool = False
 
 
 class ClientsReply(Lenient, frozen=True, tag=190):

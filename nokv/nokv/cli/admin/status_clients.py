@@ -106,7 +106,7 @@ def _credential(one: ClientInfo) -> str:
     parts = (
         one.certificate and f"certificate {one.certificate}",
         one.token and f"token {one.token}",
-        "admin secret" * one.is_operator,
+        "old " * one.has_old_secret + "admin secret" * one.is_operator,
     )
     return ", ".join(filter(None, parts)) or "none"
 

@@ -45,6 +45,8 @@ class ClientInfo(NamedTuple):
     """Over the last 10 to 20 seconds. A batch of commands is one request."""
     certificate_expires_s: float | None = None
     """Seconds since the epoch. None without a certificate, or if its nodes are 0.4.0 or older."""
+    has_old_secret: bool = False
+    """Whether it has the admin secret that an unfinished change will end."""
 
 
 class ClientList(NamedTuple):
@@ -161,6 +163,7 @@ def _client(group: list[tuple[Answer, Connected]]) -> ClientInfo:
         requests=sum(row.requests for row in rows),
         requests_per_s=round(sum(row.requests_per_s for row in rows), 3),
         certificate_expires_s=next((row.expires_s for row in rows if row.expires_s), None),
+        has_old_secret=any(row.has_old_secret for row in rows),
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 from nokv.errors import InvalidArgument, NokvError, Remedy, TokenRefused
 from nokv.types.admin_secrets import AdminSecrets
 from nokv.types.certificates import plain_serial
+from nokv.types.tokens import hash_secret
 from nokv.types.values import Caller
 from nokv.wire.clients import ClientsReply, Connected, ListClients
 from nokv.wire.identity import identity_of
@@ -85,6 +86,8 @@ class _Client:
     certificate: Certificate
     role: int
     expires_s: float | None
+    digest: bytes
+    """Of the secret in its hello."""
 
 
 class Clients:
@@ -109,8 +112,9 @@ class Clients:
         host = (transport.get_extra_info("peername") or ("",))[0]
         number, expires_s = next(self._numbers), chain_expires_s(shown) if shown else None
         self._last.pop(certificate[0], None)
+        digest = hash_secret(hello.token.decode("utf-8", "replace"))
         self._all[peer] = _Client(
-            number, host, hello.agent[:255], certificate, hello.role, expires_s
+            number, host, hello.agent[:255], certificate, hello.role, expires_s, digest
         )
 
     def leave(self, peer: Peer) -> None:
@@ -158,7 +162,7 @@ class Clients:
         """Answer `ListClients`."""
         now_s = self._now_s()
         rows = (
-            _row(peer, client, now_s)
+            _row(peer, client, now_s, secrets)
             for peer, client in self._all.items()
             if client.number > request.after
             if client.role != Role.WORKER and peer.greeted and peer is not asking
@@ -177,7 +181,7 @@ def keep_alive(transport: asyncio.BaseTransport) -> None:
                     sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def _row(peer: Peer, client: _Client, now_s: float) -> Connected:
+def _row(peer: Peer, client: _Client, now_s: float, secrets: AdminSecrets) -> Connected:
     grant = None if peer.caller is None else peer.caller.grant
     return Connected(
         client.number,
@@ -190,6 +194,7 @@ def _row(peer: Peer, client: _Client, now_s: float) -> Connected:
         requests=peer.rate.total,
         requests_per_s=peer.rate.per_s(now_s),
         expires_s=client.expires_s,
+        has_old_secret=bool(secrets.pending) and client.digest == secrets.digests[-1],
     )
 
 
