@@ -130,6 +130,23 @@ def test_the_console_serves_a_token_and_the_operator():
         visit("wrong", "/files")
 
 
+def test_the_admin_secret_is_replaced_and_nodes_return_with_the_first_one():
+    volume, old = filled("pod"), admin_secret()
+    rclone = s3_client(token_for(volume, "earlier"))
+    new = follow("Replace the admin secret", 0)
+    assert "3 of 3 nodes" in visit(new, "/cluster")
+    with pytest.raises(Refused, match="HTTP Error 401"):
+        visit(old, "/files")
+
+    before = cluster.members()
+    cluster.lose_disks("nokv-1")
+    until(lambda: max(cluster.members()) > max(before), "a new member")
+    cluster.delete_pods("nokv-0")
+    cluster.members()
+    assert {nokv("token", "cluster", pod=pod).strip() for pod in NODES} == {new}
+    assert rclone(f"cat s3:{volume}/text") == shell("pod", "cat /data/text")
+
+
 def test_the_continuous_backup_outlasts_all_disks(machines):
     volume = filled("kept")
     sums, revoked = shell("kept", f"cd /data; {SUMS}"), token_for(volume, "before")
