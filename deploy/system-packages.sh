@@ -13,7 +13,7 @@
 #   system-packages.sh spark     that Python, Java, and Maven, which fetches Spark's client for S3
 #
 # As root on Debian or Ubuntu, what is missing is installed with apt-get. Elsewhere it is named; only
-# missing strace, Docker, promtool and programs for tests other than stress-ng are no error.
+# missing strace, Docker, promtool, tools for hosts and programs for tests other than stress-ng are no error.
 set -eu
 
 usable() {

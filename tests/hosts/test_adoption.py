@@ -38,6 +38,8 @@ def test_old_units_and_fstab_lines_are_rewritten(network, wheel):
         assert checks.stats(compute, path)["reloads"] == 1
         assert "remote-fs.target" in compute.run(f"systemctl show -P Before {unit}").split()
     assert " complete " in first.run(f"{WITH_KEYS} nokv backup list {CONFIG}")
+    findings = [one for one in compute.run("nokv doctor").splitlines() if " /etc/" in one]
+    assert {one.split()[0] for one in findings} == {"ok"}, findings
     assert playbook.run().changes == 0
     compute.shut_down()
     boot(compute)

@@ -22,6 +22,10 @@ def playbook(network, wheel):
     """A cluster whose creation was interrupted. Its third node is also a compute node."""
     playbook, (first, second, _) = Playbook(network, wheel), network.nodes
     playbook.inventory["nokv_compute"]["hosts"]["node3"] = None
+    playbook.variables["ansible_user"] = "alice"
+    for machine in network.machines:
+        machine.run("useradd -m alice; cp -r .ssh ~alice; chown -R alice ~alice")
+        machine.write("/etc/sudoers.d/alice", "Defaults umask=077\nalice ALL=NOPASSWD: ALL\n")
     check_refused(playbook, "--limit", "--limit", "node1,node2")
     with changed(second, "mkdir -p /var/lib/nokv/data/node.json.new", "rm -r /var/lib/nokv"):
         assert "node.json" in playbook.attempt().errors
@@ -81,7 +85,7 @@ def test_backups_are_scheduled(network):
 def test_secrets_remain_where_they_belong(network, playbook):
     ca_key = (playbook.certs / "ca.key").read_text().splitlines()[1]
     secret = network.nodes[0].run(f"nokv token cluster {CONFIG}")
-    search = "grep -rlF -D skip -f - /etc /opt /root /run /tmp /var"
+    search = "grep -rlF -D skip -f - /etc /home /opt /root /run /tmp /var"
     for machine in network.machines:
         found = machine.attempt(search, f"{ca_key}\n{secret}".encode()).stdout.split()
         assert found == ([f"/{IDENTITY}"] if machine in network.nodes else [])
@@ -174,11 +178,11 @@ def test_no_mount_is_unmounted(network, playbook):
         NOKV_TLS_KEY=/root/client.key nokv mount /mnt/stuck --daemon
         rm client.key /opt/nokv/wheel.sha256""")
     before, reloads = compute.run(table), checks.stats(compute, "/mnt/ai")["reloads"]
-    other = [{"path": "/mnt/ai", "fstab": True, "options": "read-only"}]
-    for variables in ({"nokv_mounts": other}, {}):
-        listed = playbook.run("--limit", "gpu1", **variables).output.partition('"not_reloaded"')[2]
+    for mount in ({"fstab": True, "options": "read-only"}, {"fstab": False, "subdir": "/runs"}):
+        run = playbook.run("--limit", "gpu1", nokv_mounts=[{"path": "/mnt/ai", **mount}])
+        listed = run.output.partition('"not_reloaded"')[2]
         assert ("/mnt/stuck" in listed, "/mnt/ai" in listed) == (True, False)
-        assert ("/mnt/ai" in compute.run("cat /etc/fstab")) == bool(variables)
+        assert ("/mnt/ai" in compute.run("cat /etc/fstab")) == mount["fstab"]
     assert compute.run(table) == before
     assert checks.stats(compute, "/mnt/ai")["reloads"] == reloads + 1
     compute.run("touch /mnt/ai/file; cat /mnt/stuck/runs/file; umount /mnt/stuck")
