@@ -123,7 +123,7 @@ def test_the_metrics_that_operators_watch(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     text = text.partition("\n## Mounts\n")[0]
     named = set(re.findall(r"`(nokv_[a-z_]+[a-z])(?:\{\w+\})?`", text))
-    named -= {"nokv_tls_expires_seconds"}  # only with TLS
+    named -= {"nokv_tls_expires_seconds", "nokv_tls_client_expires_seconds"}  # only with TLS
     shown: set[str] = set()
     for member in nokv_cluster.members:
         status, page = probe(member.http_address, "/metrics")

@@ -22,6 +22,7 @@ from nokv.types.diffs import Diff, History
 from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, SECRET_FORMAT, TOKEN_LIMITS_FORMAT
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
+from nokv_model.ops.admin_secrets import read_secrets
 
 NAMES = ("a", "b", "c.d")
 BAD_NAMES = ("", ".a", "é", "n" * 101)
@@ -74,12 +75,13 @@ class OperatorMachine(NamespaceMachine):
     @rule
     def change_secret(self, draw: Drawing) -> None:
         for _ in range(3 if self.world.model.state.format >= SECRET_FORMAT else 0):
-            known = self.world.read(ROOT, GetAdminSecrets())
+            known = read_secrets(self.world.model.state)
             step = known.step + draw.often((0, 0, -1), (1, -2))
             current = draw.often(known.digests[-1:] or DIGESTS, DIGESTS)
             begin = BeginSecretChange(step, current, draw.often(DIGESTS, (b"",)))
             new = draw.often((known.pending or current,), (b"", *DIGESTS))
             self._operate(draw, draw.one((begin, FinishSecretChange(step, new))))
+            self.world.read(ROOT, GetAdminSecrets())
             self.world.read(ROOT, t.ListTokens())
 
     @rule

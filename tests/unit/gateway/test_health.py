@@ -17,7 +17,7 @@ def test_other_machines_get_the_pages_but_only_at_the_given_address(monkeypatch)
     monkeypatch.delattr(http, "_listen_everywhere")
 
     async def status(page):
-        async with monitored(SimpleNamespace(metrics=bytes), "127.0.0.1:0", []) as address:
+        async with monitored(SimpleNamespace(metrics=lambda _: b""), "127.0.0.1:0", []) as address:
             return int((await exchange(address, b"GET /%s HTTP/1.0\r\n\r\n" % page)).split()[1])
 
     pages = b"healthz", b"metrics", b"readyz"
