@@ -125,7 +125,11 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
     except FileNotFoundError:
         text = "not checked: the working directory was removed"
         on_finding(doctor_local.Finding("warning", "disk", text, "name a directory with --dir"))
-    for finding in (*doctor_boot.order(), *doctor_boot.certificates()):
+    for finding in (
+        *doctor_boot.order(),
+        *doctor_boot.certificates(),
+        *doctor_boot.running_mounts(),
+    ):
         on_finding(finding)
     if deployed.is_unnamed(options):
         doctor_boot.use_cluster_of_mounts()

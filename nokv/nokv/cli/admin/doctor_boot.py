@@ -1,9 +1,10 @@
-"""Checks of `nokv doctor` for what starts at boot: units, fstab and their certificates."""
+"""Checks of `nokv doctor` for what starts at boot: units, fstab, their mounts and certificates."""
 
 from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -23,6 +24,7 @@ NODE: Final = "nokv.service"
 MOUNT: Final = "nokv-mount@.service"
 JOBS: Final = "remote-fs.target"
 RELOAD: Final = "systemctl daemon-reload"
+ANSWER_S: Final = 10.0
 
 
 def _environment() -> Path:
@@ -100,6 +102,31 @@ def _missing_options(line: Line, *, has_node: bool) -> list[str]:
     }
     given = {one.replace("x-systemd.requires=", "x-systemd.after=") for one in line.options}
     return [option for option, is_wanted in wanted.items() if is_wanted and option not in given]
+
+
+def running_mounts() -> Iterator[Finding]:
+    """Check that root can list the mounts of fstab and of the enabled services."""
+    from nokv.mounts import find_mount, real_path
+
+    places = [line.field(1) for line in _fstab()]
+    for unit in _units("*.wants/nokv-mount@*.service"):
+        name = os.fsencode(Path(unit).stem.partition("@")[2]).replace(b"-", b"/")
+        places.append("/" + os.fsdecode(name.decode("unicode_escape").encode("latin-1")))
+    for place in places if sys.platform == "linux" and not os.geteuid() else ():
+        if find_mount(real_path(place)) and (error := _listing_error(place)):
+            advice = "mount it again; with a new certificate, nokv mount --reload is enough"
+            yield Finding("failure", f"mount {place}", error, advice)
+
+
+def _listing_error(place: str) -> str:
+    """List a directory in another process, because a mount without its cluster makes it wait."""
+    command = ["find", f"{place}/", "-mindepth", "1", "-maxdepth", "1", "-quit"]
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    try:
+        return os.fsdecode(process.communicate(timeout=ANSWER_S)[1]).rpartition(": ")[2].strip()
+    except subprocess.TimeoutExpired:
+        process.kill()
+        return f"no answer within {ANSWER_S:g} s"
 
 
 def certificates() -> Iterator[Finding]:
