@@ -115,6 +115,16 @@ def test_the_rights_of_the_node_go_to_nothing_else(cluster, capfd):
     assert "NOKV_TLS_KEY" not in os.environ
 
 
+@pytest.mark.usefixtures("cluster")
+def test_a_shell_on_a_node_goes_on_with_the_new_secret(capfd):
+    os.environ["NOKV_TOKEN"] = nokv(capfd, "token", "cluster").out.strip()
+    new = nokv(capfd, "token", "rotate").out
+    assert nokv(capfd, "ls", "/").code != 0
+    assert nokv(capfd, "token", "cluster").out == new
+    os.environ["NOKV_TOKEN"] = new.strip()
+    assert nokv(capfd, "token", "list").code == nokv(capfd, "ls", "/").code == 0
+
+
 def test_a_local_cluster_ignores_the_certificate_of_the_shell(cluster):
     os.environ.update(cluster.folder.environment)
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from nokv import default_cluster
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, NokvError
 from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
 
 NODE_CONFIG: Final = Path("/etc/nokv/node.toml")
@@ -17,26 +17,39 @@ NODE_CONFIG: Final = Path("/etc/nokv/node.toml")
 
 def is_unnamed(options: argparse.Namespace) -> bool:
     """Return whether a command has no cluster or token from its options, variables or `nokv up`."""
-    return not (
-        options.cluster
-        or getattr(options, "config", None)
-        or os.environ.get("NOKV_CLUSTER")
-        or os.environ.keys() & {"NOKV_TOKEN", "NOKV_TOKEN_FILE"}
-        or default_cluster.find()
-    )
+    return not (_has_token() or _has_cluster(options))
+
+
+def _has_token() -> bool:
+    return bool(os.environ.keys() & {"NOKV_TOKEN", "NOKV_TOKEN_FILE"})
+
+
+def _has_cluster(options: argparse.Namespace) -> bool:
+    named = options.cluster or getattr(options, "config", None) or os.environ.get("NOKV_CLUSTER")
+    return bool(named or default_cluster.find())
 
 
 def own_node(options: argparse.Namespace) -> Path | None:
     """Return the settings of this machine's node, if a command has no other cluster and may use it.
 
     Services and `nokv run` never do, because they would pass the node's rights on to their users.
+    Nor does a command with any token but the node's valid admin secret.
     """
     if "is_service" in options or "sandbox" in options:
         return None
-    if not (os.access(NODE_CONFIG, os.R_OK) and is_unnamed(options)):
+    if not os.access(NODE_CONFIG, os.R_OK) or _has_cluster(options):
         return None
     from nokv.server.config import load
+    from nokv.server.keyring import read_keyring
+    from nokv.types.tokens import hash_secret
+    from nokv.wire.secret import token_from_environment
 
+    if _has_token():
+        with suppress(NokvError):
+            keyring = read_keyring(load(NODE_CONFIG).data_dir)
+            if keyring.is_valid(hash_secret(token_from_environment())):
+                return NODE_CONFIG
+        return None
     with suppress(ConfigError):  # the command reports it
         if not os.access(load(NODE_CONFIG).data_dir, os.R_OK):
             return None

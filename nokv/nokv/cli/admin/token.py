@@ -6,7 +6,7 @@ import argparse
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from nokv.cli import output
+from nokv.cli import deployed, output
 from nokv.cli.admin.token_rotate import add_rotate
 from nokv.cli.arguments import add_action, add_flag, count, duration_ns, set_command
 from nokv.cli.connection import (
@@ -198,13 +198,13 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
 def _print_clusters(options: argparse.Namespace) -> int:
     secret = admin_secret(options)
     # NOKV_TOKEN may still have a former secret of this machine's node.
-    with suppress(NokvError, ModuleNotFoundError):
-        settings = config_path(options.config)
-        from nokv.server.config import load
-        from nokv.server.keyring import read_keyring
+    for settings in (options.config, deployed.NODE_CONFIG):
+        with suppress(NokvError, ModuleNotFoundError):
+            from nokv.server.config import load
+            from nokv.server.keyring import read_keyring
 
-        keyring = read_keyring(load(settings).data_dir)
-        secret = keyring.newest if keyring.is_known(hash_secret(secret)) else secret
+            keyring = read_keyring(load(config_path(settings)).data_dir)
+            secret = keyring.newest if keyring.is_known(hash_secret(secret)) else secret
     print(secret)
     return 0
 
