@@ -1,4 +1,4 @@
-"""The playbook's promises when something is wrong. Each test leaves the cluster as it found it."""
+"""The playbook's promises when something is wrong. Each test leaves a healthy cluster."""
 
 import json
 import shutil
@@ -186,3 +186,26 @@ def test_no_mount_is_unmounted(network, playbook):
     assert compute.run(table) == before
     assert checks.stats(compute, "/mnt/ai")["reloads"] == reloads + 1
     compute.run("touch /mnt/ai/file; cat /mnt/stuck/runs/file; umount /mnt/stuck")
+
+
+def test_a_revoked_machine_is_reported_and_gets_a_new_name(network, playbook):
+    network.nodes[0].run("nokv certs revoke gpu1")
+    assert playbook.attempt("--limit", "gpu1").code
+    assert "FAIL  mount /mnt/ai" in network.compute.attempt("nokv doctor").stdout
+    playbook.inventory["nokv_compute"]["hosts"]["gpu1"]["nokv_client"] = "gpu1-b"
+    playbook.run("--limit", "gpu1")
+    network.compute.run("touch /mnt/ai/renamed; nokv doctor")
+
+
+def test_a_new_ca_replaces_all_certificates(network, playbook, tmp_path):
+    certs(tmp_path, "init", "--cluster", checks.status(network)[0]["cluster"])
+    old, new = ((folder / "ca.crt").read_text() for folder in (playbook.certs, tmp_path))
+    for trusted in (old + new, new + old, new):
+        (playbook.certs / "ca.crt").write_text(trusted)
+        if trusted.startswith(new):
+            shutil.copy(tmp_path / "ca.key", playbook.certs)
+        playbook.run()
+    for node in network.nodes:
+        node.run("systemctl restart nokv")
+        checks.wait_until_ready(network)
+    network.compute.run(f"touch /mnt/ai/trusted; {WITH_KEYS} nokv stat /runs/trusted")

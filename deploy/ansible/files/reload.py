@@ -1,4 +1,4 @@
-"""Reload each mount whose process is older than the installation, and print the results as JSON."""
+"""Reload each mount that is older than the installation or certificate. Print the results."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ def _run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-installed_s = Path("/opt/nokv/wheel.sha256").stat().st_mtime
+installed_s = max(Path(one).stat().st_mtime for one in ("/opt/nokv/wheel.sha256", sys.argv[1]))
 table = json.loads(_run("findmnt", "--json", "--list").stdout)["filesystems"]
 reloaded, refused = [], []
 for path in (one["target"] for one in table if one["fstype"] == "fuse.nokv"):

@@ -4,17 +4,21 @@
     msg: "{{ _tls.ca }} on {{ inventory_hostname }} lacks the CA of {{ _certs }}. Name the right folder in nokv_certs."
   when: _here.ca != '' and lookup('file', _certs ~ '/ca.crt').split('-----')[2] not in _here.ca
 
-- name: Create the certificate on this machine, unless it lasts for 60 more days
+- name: Create the certificate on this machine, unless the CA has signed it for 60 more days
   ansible.builtin.shell:
+    executable: /bin/bash
     chdir: "{{ _certs }}"
     cmd: |
-      set -e
+      set -eo pipefail
       name={{ _holder | join('-') | quote }}
-      if [ -e "$name.key" ] && openssl x509 -in "$name.crt" -checkend {{ 60 * 86400 }} > /dev/null; then exit; fi
+      is_signed() { openssl x509 -in ca.crt | openssl verify -partial_chain -CAfile /dev/stdin "$1"; }
+      lasts() { openssl x509 -in "$1" -checkend {{ 60 * 86400 }}; }
+      if { [ -e "$name.key" ] && is_signed "$name.crt" && lasts "$name.crt"; } > /dev/null 2>&1; then exit; fi
       new=$(mktemp -d .new.XXXXXX)
       trap 'rm -r "$new"' EXIT
       ln -s ../ca.crt ../ca.key "$new"
       nokv certs {{ _holder | map('quote') | join(' ') }} --dir "$new" > /dev/null
+      is_signed "$new/$name.crt" > /dev/null || { echo "ca.key must belong to the first CA in ca.crt" >&2; exit 1; }
       mv "$new/$name.key" "$new/$name.crt" .
       echo changed
   delegate_to: localhost

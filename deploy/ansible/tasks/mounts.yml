@@ -17,9 +17,9 @@
   ansible.builtin.systemd_service:
     daemon_reload: true
 
-- name: Reload the mounts that run an earlier installation
+- name: Reload the mounts that have an earlier installation or certificate
   ansible.builtin.command:
-    cmd: /opt/nokv/bin/python -I -
+    cmd: /opt/nokv/bin/python -I - {{ _client_tls.cert }}
     stdin: "{{ lookup('file', 'reload.py') }}"
   register: _reloads
   changed_when: _reloads.rc == 0 and (_reloads.stdout | from_json).reloaded | length > 0
@@ -38,3 +38,8 @@
     msg:
       not_reloaded: "{{ (_reloads.stdout | from_json).refused }}"
   when: (_reloads.stdout | from_json).refused | length > 0
+
+- name: Require that the mounts work, which they do not after a crash or with a revoked certificate
+  ansible.builtin.command: timeout 60 find {{ item.path }}/ -mindepth 1 -maxdepth 1 -quit
+  loop: "{{ _mounts }}"
+  changed_when: false
