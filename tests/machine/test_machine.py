@@ -28,6 +28,7 @@ FOREIGN_EXAMPLES = 6
 DELEGATING_EXAMPLES = 3
 WRITE_BACK_EXAMPLES = 6
 MERGE_EXAMPLES = 1
+COVERING_EXAMPLES = 72
 COVERED = 0.95
 
 
@@ -40,7 +41,7 @@ def _examples(seed: int, count: int = EXAMPLES) -> range:
 def test_memory(seed: int) -> None:
     """Model and state machine agree; nearly every rule succeeded and failed in the run."""
     machine = type("OnMemory", (NamespaceMachine,), {"outcomes": Outcomes()})
-    run(machine, _examples(seed))
+    run(machine, _examples(seed, COVERING_EXAMPLES))
     seen = machine.outcomes
     rules = machine.rules().keys()
     lacking = {rule for rule in rules if not (seen.succeeded[rule] and seen.failed[rule])}
