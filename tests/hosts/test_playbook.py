@@ -180,7 +180,7 @@ def test_no_mount_is_unmounted(network, playbook):
     before, reloads = compute.run(table), checks.stats(compute, "/mnt/ai")["reloads"]
     for mount in ({"fstab": True, "options": "read-only"}, {"fstab": False, "subdir": "/runs"}):
         run = playbook.run("--limit", "gpu1", nokv_mounts=[{"path": "/mnt/ai", **mount}])
-        listed = run.output.partition('"not_reloaded"')[2]
+        listed = run.output.partition('"not_reloaded"')[2].partition("TASK [")[0]
         assert ("/mnt/stuck" in listed, "/mnt/ai" in listed) == (True, False)
         assert ("/mnt/ai" in compute.run("cat /etc/fstab")) == mount["fstab"]
     assert compute.run(table) == before
