@@ -25,7 +25,7 @@ from tests.simulation.whole.run import Log
 
 from nokv.client.admin import Admin
 from nokv.client.cluster.node_routing import Router
-from nokv.errors import NokvError
+from nokv.errors import ChangeRefused, NokvError
 from nokv.server.keyring import Keyring, read_keyring
 from nokv.types.reads import GetVolume
 from nokv.types.values import Caller
@@ -61,11 +61,12 @@ async def serving(cluster, secret):
     return sum(await asyncio.gather(*(serves(one, n) for one in addresses for n in (0, 1))))
 
 
-async def rotate(cluster, node):
+async def rotate(cluster, node, meanwhile=lambda: None):
     """Do what the command does on a node, and check that the old secret has ended."""
     keyring = read_keyring(cluster._configs[node].data_dir)
     async with Admin(cluster.addresses, keyring.newest, timeout_s=5.0) as admin:
         new = await admin.begin_secret_change()
+        meanwhile()
         await admin.finish_secret_change()
     assert not await serving(cluster, keyring.current), "the old secret still works"
     return new
@@ -90,6 +91,26 @@ async def harm(cluster, loop, rng):
         cluster.start(*nodes)
 
 
+async def leave_a_node_out(cluster, loop):
+    """A follower misses the end of one change, and the beginning of the next one."""
+    leader = cluster.leader_or(1)
+    node = leader % 3 + 1
+    ways = [(other, node) for other in cluster.nodes if other != node]
+    await rotate(cluster, leader, lambda: loop.network.cut.update(ways))
+    cluster.kill(node)
+    loop.network.cut.clear()
+    with pytest.raises(ChangeRefused):
+        await rotate(cluster, leader)
+    cluster.start(node)
+    await check_all_follow(cluster)
+
+
+async def check_all_follow(cluster):
+    await asyncio.sleep(15)
+    assert await serving(cluster, await rotate(cluster, 1)) == 6
+    assert all(part.admins.keyring.is_complete for part in cluster.parts.values())
+
+
 async def play(cluster, loop, rng):
     async def operate():
         while not harming.done():
@@ -100,11 +121,10 @@ async def play(cluster, loop, rng):
 
     cluster.start(*cluster.nodes)
     await cluster.place("/placed")
+    await leave_a_node_out(cluster, loop)
     harming = asyncio.create_task(harm(cluster, loop, rng))
     await asyncio.gather(harming, operate(), operate())
-    await asyncio.sleep(15)
-    assert await serving(cluster, await rotate(cluster, 1)) == 6
-    assert all(part.admins.keyring.is_complete for part in cluster.parts.values())
+    await check_all_follow(cluster)
 
 
 def main(seed, folder, bug=""):
@@ -136,7 +156,7 @@ def test_no_change_locks_out_a_node_or_the_operator(seed, tmp_path):
 @pytest.mark.planted("cluster", "bug")
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(bug, tmp_path):
-    assert any(failure(seed, tmp_path, bug) for seed in range(4))
+    assert failure(0, tmp_path, bug)
 
 
 if __name__ == "__main__":
