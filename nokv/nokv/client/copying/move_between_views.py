@@ -82,14 +82,17 @@ async def move_across(
             work = partial(move.run, options=options, replace=replace)
             await on_shard(core, options, parents, work, ask=True)
         except (PredicateFailed, AlreadyExists, NotFound) as error:
-            is_outdated = await move.outdated()
-            if attempt == TRIES and is_outdated and isinstance(error, PredicateFailed):
-                message = f"{shown_path(source)} kept changing during its move to another view"
-                raise PredicateFailed(message, hint="first rename it within its view") from None
-            if attempt == TRIES or not is_outdated:
+            # If the move's own conditions fail, a name has changed, even if it is back by now.
+            is_own = isinstance(error, AlreadyExists) and replace
+            is_own |= isinstance(error, PredicateFailed) and not predicates
+            if not (is_own or await move.outdated()):
+                raise
+            if attempt == TRIES and not (is_own or isinstance(error, PredicateFailed)):
                 raise
         else:
             return
+    message = f"{shown_path(source)} kept changing during its move to another view"
+    raise PredicateFailed(message, hint="first rename it within its view")
 
 
 class _Move:

@@ -262,8 +262,11 @@ class _Job:
         """Return a hint for a path that is taken, including what "replace" would delete."""
         if there.mode >> 12 != FileType.DIRECTORY:
             return "it is not a directory: publish to another path"
-        count = (await query(self._core, self._options, GetUsage(self._target), UsageReply)).entries
-        if not count:
+        try:
+            usage = await query(self._core, self._options, GetUsage(self._target), UsageReply)
+        except (NotFound, NotADirectory):
+            return "it was removed meanwhile: publish again"
+        if not (count := usage.entries):
             return 'the directory is empty: mode "replace" or "merge" fills it'
         entries = "the entry" if count == 1 else f"the {count} entries"
         return f'mode "replace" deletes {entries}, mode "merge" overwrites those of the same names'
