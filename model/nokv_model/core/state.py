@@ -234,7 +234,7 @@ class State:
     sessions: dict[int, Session] = field(default_factory=dict)
     pins: dict[Pin, tuple[int, Forest]] = field(default_factory=dict)
     """Pin -> (its session, a copy of the view)."""
-    bodies: dict[BodyKey, list[Shown]] = field(default_factory=dict)
+    bodies: dict[BodyKey, tuple[Shown, ...]] = field(default_factory=dict)
     """Body -> every content that it ever had."""
     objects: dict[ObjectName, tuple[int, bytes]] = field(default_factory=dict)
     """Object -> (its length, its checksums), for everything ever published."""
@@ -305,7 +305,7 @@ class State:
             schedules=dict(self.schedules),
             sessions={number: session.copy() for number, session in self.sessions.items()},
             pins=dict(self.pins),
-            bodies={body: list(shown) for body, shown in self.bodies.items()},
+            bodies=dict(self.bodies),
             objects=dict(self.objects),
             events=list(self.events),
             loosened=set(self.loosened),
@@ -327,6 +327,25 @@ class State:
             scopes=dict(self.scopes),
             backups=dict(self.backups),
         )
+
+    def forget(self, before_ns: int) -> None:
+        """Drop the records of the past, so that a long log takes linear time.
+
+        Afterwards the model cannot judge events, histories, merges, maps of bodies or `droppable`.
+        Bodies that ended after `before_ns` remain, and so do leased ones.
+        """
+        leased = {(one.view, one.body) for own in self.sessions.values() for one in own.leases}
+        self.bodies = {
+            key: shown
+            for key, shown in self.bodies.items()
+            if shown[-1].content or shown[-1].cluster_ns > before_ns or key in leased
+        }
+        held = {key[0] for one in self.snapshots.values() for key in one.shown.inodes}
+        held |= {view for view, *_ in (*self.pins, *self.bodies)}
+        self.views = {n: one for n, one in self.views.items() if not one.dead or n in held}
+        self.events, self.appeared, self.objects = [], {}, {}
+        for session in self.sessions.values():
+            session.consumed = {one for one in session.consumed if one >= session.watermark}
 
     # ------------------------------------------------------------------ views
 
@@ -417,14 +436,14 @@ class State:
     def show(self, body: BodyKey, version: int, cluster_ns: int, content: Content) -> None:
         """Record the content of a body from `version` on."""
         if body[1]:
-            self.bodies.setdefault(body, []).append(Shown(version, cluster_ns, content))
+            self.bodies[body] = (*self.bodies.get(body, ()), Shown(version, cluster_ns, content))
 
     def content_at(self, body: BodyKey, version: int) -> Content:
         """Return the content of a body at a version.
 
         Before its view existed, that is the first content.
         """
-        every = self.bodies.get(body, [])
+        every = self.bodies.get(body, ())
         shown = [one.content for one in every if one.version <= version]
         return shown[-1] if shown else every[0].content if every else ()
 

@@ -43,8 +43,8 @@ ATTEMPTS: Final = 20
 """Further attempts at a kind of fault that other faults have kept from acting."""
 
 
-class _NoMajority(Exception):
-    """Too few nodes run after the faults."""
+class _Stuck(Exception):
+    """The cluster does not serve after the faults, so each further request would only wait."""
 
 
 def run_campaign(run: Run) -> Verdict:
@@ -154,8 +154,8 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
                 own = [one for one in planned if NEMESES[one.name].group == group]
                 tasks.create_task(harm(nodes, recorder, own, end_s, note, found))
         ended = [node for node in nodes.nodes if not nodes.local.is_running(node)]
-        if 2 * len(ended) > len(nodes.nodes):  # Each further request would wait for a minute.
-            raise _NoMajority(f"The nodes {ended} have ended by themselves.")
+        if 2 * len(ended) > len(nodes.nodes):
+            raise _Stuck(f"The nodes {ended} have ended by themselves.")
         found.extend(await _recover(nodes, client))
         await asyncio.sleep(end_s - recorder.now_s())
         if WORKLOADS[options.workload].loses_nodes:
@@ -167,8 +167,10 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
 
     try:
         at_end = await nodes.clients.play(disturb)
-    except _NoMajority as error:
+    except _Stuck as error:
         return [*found, Finding(str(error))]
+    except MAYBE as error:
+        return [*found, Finding(f"A request got no answer while there was no fault: {error}")]
     return found + at_end
 
 
@@ -236,7 +238,7 @@ async def harm(
             await asyncio.to_thread(nemesis.end)
         except NokvError as error:  # For example, a node did not start again.
             text = f"{one.name} of {nemesis.harms.format(nemesis.node)}: {error}"
-            found.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
+            found.append(Finding(text))
         finally:
             if nemesis.has_acted:
                 missing.pop(one.name, None)
@@ -253,10 +255,7 @@ async def harm(
         if one.name in missing:
             await asyncio.sleep(GAP_S[1])
             await act(one)
-    found.extend(
-        Finding(f"{name} did not succeed in {ATTEMPTS} attempts.", is_deadline=True)
-        for name in missing
-    )
+    found.extend(Finding(f"{name} did not succeed in {ATTEMPTS} attempts.") for name in missing)
 
 
 # ---------------------------------------------------------------- after the faults
@@ -271,8 +270,8 @@ async def _recover(nodes: Cluster, client: Client) -> list[Finding]:
             while not await _write(client):  # noqa: ASYNC110  nobody reports it
                 await asyncio.sleep(0.05)
     except (TimeoutError, NokvError) as error:
-        text = f"No command succeeded after the faults: {error}"
-        found.append(Finding(text, is_deadline=isinstance(error, (TimeoutError, *MAYBE))))
+        reason = str(error) or f"no answer within {DIGEST_S:g} s"
+        raise _Stuck(f"No command succeeded after the faults: {reason}") from None
     needed_s = time.monotonic() - begun_s
     if needed_s > COMMAND_S:
         text = f"The first command after the faults took {needed_s:.1f} s, not {COMMAND_S:g} s."
@@ -286,7 +285,7 @@ async def _recover(nodes: Cluster, client: Client) -> list[Finding]:
     except (TimeoutError, NokvError) as error:
         reason = f": {error}" if str(error) else "."
         text = f"The nodes did not reach one state within {DIGEST_S:g} s{reason}"
-        found.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
+        found.append(Finding(text))
     else:
         if len({reply.digest for reply in replies.values()}) > 1:
             found.append(Finding("The nodes have different states at the same log index."))

@@ -13,6 +13,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
@@ -25,7 +26,7 @@ import nokv
 from nokv.errors import NokvError
 from nokv_campaign.environments import of_machine
 from nokv_campaign.mounts import Mount
-from nokv_campaign.record import MAYBE, PROCESSES, Client, Recorder
+from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_campaign.runs import Run
 from nokv_campaign.workloads import WORKLOADS
 from nokv_campaign.workloads.workload import Finding, Workload
@@ -115,13 +116,11 @@ class Clients:
             for number in self.numbers:
                 self.start(number)
             await meanwhile(client)
-            hanging = await asyncio.to_thread(self.stop)
+            if hanging := await asyncio.to_thread(self.stop):
+                return [Finding(f"Client {number} did not end.") for number in hanging]
             client.errors.clear()
             await workload.finish(client)
-        return [
-            Finding(f"After the faults had ended: {error}", is_deadline=isinstance(error, MAYBE))
-            for error in client.errors
-        ] + [Finding(f"Client {number} did not end.", is_deadline=True) for number in hanging]
+        return [Finding(f"After the faults had ended: {error}") for error in client.errors]
 
     def start(self, number: int) -> None:
         """Start a client, which does not continue the work of an earlier one."""
@@ -170,13 +169,13 @@ class Clients:
 
     def stop(self) -> list[int]:
         """Let all clients finish what they do. Return those that do not end."""
-        hanging = []
+        hanging, end_s = [], time.monotonic() + STOP_S
         for process in self._processes.values():
             assert process.stdin is not None
             process.stdin.close()
         for number, process in self._processes.items():
             try:
-                process.wait(STOP_S)
+                process.wait(max(0.0, end_s - time.monotonic()))
             except subprocess.TimeoutExpired:
                 hanging.append(number)
         return hanging

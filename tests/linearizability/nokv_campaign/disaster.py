@@ -80,7 +80,7 @@ class Disaster:
             await self._lose_all()
         except (NokvError, _Failed) as error:
             text = f"Drill or restore failed: {error}"
-            self.findings.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
+            self.findings.append(Finding(text))
         self._nodes.clients.close()
         self._record()
 

@@ -1,4 +1,4 @@
-"""Environments that give a process a faked clock, or a released build of NoKV."""
+"""Environments that give a process a faked clock, a copy of its log, or a released build."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from typing import Final
 
 from nokv.errors import ConfigError
 from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
-from nokv_campaign import faked_time
+from nokv_campaign import applied_log, faked_time, startup
 from nokv_campaign.runs import Run
+from nokv_campaign.workloads import WORKLOADS
 
 CLOCKS: Final = "clocks"
+HOOKS: Final = "hooks"
 RELEASED: Final = "released"
 _PREVIOUS: Final = max(number for number in RELEASED_FORMATS if number < STATE_FORMAT)
 ARCHIVE: Final = f"fixtures/packages-format-{_PREVIOUS}.tar.xz"
@@ -29,9 +31,15 @@ def prepare(run: Run) -> None:
     Raises:
         ConfigError: the run needs the released build, which is not here.
     """
+    hooks = run.cluster / HOOKS
+    hooks.mkdir(parents=True)
+    shutil.copy(startup.__file__, hooks / "sitecustomize.py")
     if "clock" in run.options.nemesis:
-        (run.cluster / CLOCKS).mkdir(parents=True)
-        shutil.copy(faked_time.__file__, run.cluster / CLOCKS / "sitecustomize.py")
+        (run.cluster / CLOCKS).mkdir()
+        shutil.copy(faked_time.__file__, hooks)
+    if WORKLOADS[run.options.workload].needs_log:
+        (run.path / applied_log.FOLDER).mkdir()
+        shutil.copy(applied_log.__file__, hooks)
     if "upgrade" in run.options.nemesis:
         places = (Path(__file__).parents[2] / ARCHIVE, Path("tests", ARCHIVE))
         found = next(filter(Path.exists, places), None)
@@ -44,16 +52,23 @@ def prepare(run: Run) -> None:
 
 
 def of_machine(run: Run, name: str) -> dict[str, str]:
-    """Return the additional variables of a node, client or mount, which has a clock of its own."""
-    if "clock" not in run.options.nemesis:
-        return {}
+    """Return the additional variables of a node, client or mount."""
+    environ = {}
+    if "clock" in run.options.nemesis:
+        environ[faked_time.VARIABLE] = str(_clock(run, name))
+    if WORKLOADS[run.options.workload].needs_log:
+        environ[applied_log.VARIABLE] = str(run.path / applied_log.FOLDER)
+    return environ and _importing(environ, run.cluster / HOOKS)
+
+
+def _clock(run: Run, name: str) -> Path:
     clock = run.cluster / CLOCKS / f"{name}.clock"
     if not clock.exists():
         phase_ns = random.Random(f"{run.options.seed} {name}").randrange(2 * faked_time.TURN_NS)
         new = clock.with_suffix(".new")
         new.write_bytes(struct.pack("qq", 0, phase_ns))
         new.rename(clock)
-    return _importing({faked_time.VARIABLE: str(clock)}, clock.parent)
+    return clock
 
 
 def released(run: Run, environ: Mapping[str, str]) -> dict[str, str]:

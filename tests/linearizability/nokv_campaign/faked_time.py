@@ -1,4 +1,4 @@
-"""Replaces the clocks of the module `time`. A process imports a copy of this as `sitecustomize`.
+"""Replaces the clocks of the module `time`.
 
 libfaketime does not fit: it moves the monotonic clock together with the wall clock, or leaves it
 alone. On a real machine only the wall clock jumps, while both drift.
@@ -6,10 +6,7 @@ alone. On a real machine only the wall clock jumps, while both drift.
 
 import mmap
 import os
-import sys
 import time
-from importlib.machinery import PathFinder
-from importlib.util import module_from_spec
 
 VARIABLE = "CAMPAIGN_CLOCK"
 """Names a file with two numbers of nanoseconds: the wall clock's jump, and the drift's phase."""
@@ -46,15 +43,8 @@ class Clock:
         return self.time_ns() / 1e9
 
 
-def _install() -> None:
+def install() -> None:
+    """Give this process the clocks of its machine."""
     clock = Clock(os.environ[VARIABLE])
     for name in ("clock_gettime_ns", "monotonic_ns", "monotonic", "time_ns", "time"):
         setattr(time, name, getattr(clock, name))
-    others = [one for one in sys.path if one != __file__.rpartition(os.sep)[0]]
-    hidden = PathFinder.find_spec(__name__, others)
-    if hidden and hidden.loader:
-        hidden.loader.exec_module(module_from_spec(hidden))
-
-
-if __name__ == "sitecustomize":
-    _install()

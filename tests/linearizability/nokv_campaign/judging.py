@@ -125,7 +125,7 @@ def describe(operation: Operation) -> str:
     asked = " ".join([name, *map(show, values)])
     if not operation.known:
         return f"{asked}: no answer"
-    if name in {"read", "get"}:
+    if name in {"read", "get"} or not isinstance(operation.result, bool | None):
         return f"{asked}: {show(operation.result)}"
     return f"{asked}: {'done' if operation.result is not False else 'not equal'}"
 

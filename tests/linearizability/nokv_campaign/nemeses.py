@@ -523,13 +523,16 @@ def plan_all(names: Sequence[str], nodes: int, time_s: float, rng: random.Random
         missing = set(names) - {one.name for one in planned}
         if not missing:
             return planned
-    groups = {NEMESES[name].group for name in missing}
-    needed_s = max(
-        sum(GAP_S[1] + NEMESES[name].lasts_s[1] for name in names if NEMESES[name].group == group)
-        for group in groups
-    )
     message = f"{time_s:g} seconds are too few for {', '.join(sorted(missing))}"
-    raise ConfigError(message, hint=f"--time {FIRST_S + needed_s:g} suffices")
+    raise ConfigError(message, hint=f"--time {time_for(names):g} suffices")
+
+
+def time_for(names: Sequence[str]) -> float:
+    """Return the seconds in which any plan has each of these faults."""
+    return FIRST_S + max(
+        sum(GAP_S[1] + NEMESES[name].lasts_s[1] for name in names if NEMESES[name].group == group)
+        for group in {NEMESES[name].group for name in names}
+    )
 
 
 def plan(names: Sequence[str], nodes: int, time_s: float, rng: random.Random) -> list[Planned]:

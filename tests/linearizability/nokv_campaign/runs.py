@@ -2,6 +2,7 @@
 
     run.json        the options of the run
     history.jsonl   each request and answer of the clients, and notes about faults
+    applied/        the committed log, if the workload needs it
     faults.json     the faults and when they happened
     verdict.json    what was found
     index.html      all of it as a page
@@ -109,7 +110,7 @@ class Verdict(msgspec.Struct, frozen=True):
     findings: tuple[Finding, ...]
     """What the checker of the workload found."""
     only_deadlines: bool = False
-    """Whether there are violations, and each is a missed deadline instead of a wrong result."""
+    """Whether there are violations, and each is a late success, not a hang or a wrong result."""
 
     @property
     def all_findings(self) -> tuple[Finding, ...]:

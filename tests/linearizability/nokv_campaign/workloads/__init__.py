@@ -11,6 +11,7 @@ from nokv_campaign.workloads.collector import Collector
 from nokv_campaign.workloads.gateways import Gateways
 from nokv_campaign.workloads.locks import Locks
 from nokv_campaign.workloads.merges import Merges
+from nokv_campaign.workloads.model.clients import ModelWorkload
 from nokv_campaign.workloads.opens import Opens
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
@@ -23,6 +24,7 @@ from nokv_campaign.workloads.workload import Workload
 from nokv_campaign.workloads.write_back import WriteBack
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
+    "model": ModelWorkload,
     "registers": Registers,
     "retries": Retries,
     "publish": Publish,

@@ -1,9 +1,10 @@
 """The interface of a workload.
 
-Each workload is recorded as reads and writes of registers, so one checker judges all of them, and
+Most workloads are recorded as reads and writes of registers, so one checker judges them, and
 so does `nokv-check --object kv`. For example, a reader of many files records which generation it
 saw. If it saw a mixture, it records that, and no write explains it. `write-back` may lose
-acknowledged writes, and `watches` compares sequences, so they have checkers of their own.
+acknowledged writes, `watches` compares sequences, and `model` asks the reference model, so they
+have checkers of their own.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class Finding(msgspec.Struct, frozen=True):
     context: tuple[Operation, ...] = ()
     """More operations that help to understand it."""
     is_deadline: bool = False
-    """Whether something only took too long, which a busy machine can cause."""
+    """Whether something succeeded too late, which a busy machine can cause. False for a hang."""
 
 
 class Unknown(Exception):
@@ -52,6 +53,8 @@ class Workload(ABC):
     """Of `nokv mount`."""
     needs_secret: ClassVar[bool] = False
     """Whether its clients connect with the admin secret."""
+    needs_log: ClassVar[bool] = False
+    """Whether its checker reads the log entries that the nodes have applied."""
     loses_nodes: ClassVar[bool] = False
     """Whether the run ends with the loss of all nodes, and a restore from the bucket."""
 

@@ -1,0 +1,82 @@
+"""The workload `model` names the first wrong answer of each bug that is planted in a real run."""
+
+import pytest
+from tests.linearizability.test_nemeses import campaign
+
+from nokv_campaign.runs import Outcome
+from nokv_campaign.workloads.model.calls import CHANGES
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+PUBLISH = """
+from nokv.client.fs import AsyncClient
+
+async def in_two_steps(fs, path, files, mode, publish=AsyncClient.publish, **more):
+    first, *others = files.items()
+    await publish(fs, path, dict([first]), mode, **more)
+    await publish(fs, path, dict(others), "merge")
+
+AsyncClient.publish = in_two_steps
+"""
+"""The first file of a publish appears before the others."""
+
+SNAPSHOTS = """
+from nokv.state.store.families import Family
+from nokv.state.store.txn import Txn
+
+def without_history(txn, family, *more, delete=Txn.delete, **named):
+    pins = txn._pins
+    txn._pins = {} if family is Family.DENTRY else pins
+    try:
+        return delete(txn, family, *more, **named)
+    finally:
+        txn._pins = pins
+
+Txn.delete = without_history
+"""
+"""A removed name also vanishes from snapshots."""
+
+COLLECTION = """
+from msgspec.structs import replace
+from nokv.state.ops.gc import collect_objects
+
+read = collect_objects.read_guards
+collect_objects.read_guards = lambda *given: replace(read(*given), pins=lambda view: ())
+"""
+"""The collector deletes objects that only snapshots and clones need."""
+
+ORPHANS = """
+from nokv.server.worker.garbage_collector import Collector
+
+end_of = Collector._end_of
+Collector._end_of = lambda self, listed: end_of(self, listed) if listed.session.alive else 0
+"""
+"""The collector leaves the uploads of dead clients."""
+
+STALE_READ = """
+from nokv_replication.group import Group
+
+Group.read_index = lambda self, done: done(self.status().applied_index)
+"""
+"""A node reads without asking a majority."""
+
+READS = {"read", "open", "list", "tree", "past"}
+BUGS = {
+    "publish": (PUBLISH, {"publish"}),
+    "snapshots": (SNAPSHOTS, READS | CHANGES),
+    "collection": (COLLECTION, READS | {"objects"}),
+    "orphans": (ORPHANS, {"collected"}),
+    "stale read": (STALE_READ, READS | CHANGES),
+}
+"""Each bug, and the calls that it can affect."""
+
+
+@pytest.mark.planted("campaign", "bug")
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_bug_shows_as_an_answer_that_differs(bug, tmp_path):
+    code, calls = BUGS[bug]
+    verdict = campaign(tmp_path, code, "model", "partition", 20)
+    assert verdict.outcome == Outcome.VIOLATION
+    (found,) = verdict.findings
+    (wrong,) = found.operations
+    assert wrong.argument[0] in calls
