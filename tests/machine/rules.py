@@ -296,7 +296,7 @@ class NamespaceMachine:
             step = draw.often((0, 1, 1, SECOND_NS, DAY_NS), (LEAP_NS,))
             ops = [op for _, one in pending for op in getattr(one.op, "ops", (one.op,))]
             if any(getattr(op, "at_version", 0) for op in ops):
-                step = 0  # it is open whether a version that only a clone holds can be copied
+                step = 0  # so that the snapshot does not expire before the copy
             results = self.world.apply(
                 [command for _, command in pending], wall_step=step, cluster_step=step
             )

@@ -8,13 +8,13 @@ import pytest
 from tests.machine.limits import small_limits
 from tests.machine.replay import ObservedModel
 from tests.machine.rules import VOLUME, NamespaceMachine
-from tests.machine.world import World, internal
+from tests.machine.world import ROOT, World, internal
 
 from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceeded, Stale
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
-from nokv.types.copies import SetQuota
+from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
@@ -23,7 +23,15 @@ from nokv.types.results import Made, Result
 from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import At, Caller
-from nokv.types.views import Clone, Flatten, Rollback, SnapshotCreate, WorkspaceCreate
+from nokv.types.views import (
+    Clone,
+    CloneFirst,
+    Flatten,
+    Rollback,
+    SnapshotCreate,
+    SnapshotDelete,
+    WorkspaceCreate,
+)
 
 ALICE = Caller(1, 1)
 
@@ -37,10 +45,12 @@ class Shard:
         self.world.apply([internal(c.OpenSession(b"n" * 16, 10**9))])
         self.seq = 0
 
-    def send(self, op: c.Op, caller: Caller = Caller()) -> Result:  # noqa: B008  a constant
+    def command(self, op: c.Op, caller: Caller = ROOT) -> c.Command:
         self.seq += 1
-        command = c.Command(c.COMMAND_FORMAT, 7 << 32 | 1, self.seq, self.seq - 1, caller, op)
-        return self.world.apply([command])[0]
+        return c.Command(c.COMMAND_FORMAT, 7 << 32 | 1, self.seq, self.seq - 1, caller, op)
+
+    def send(self, op: c.Op, caller: Caller = ROOT) -> Result:
+        return self.world.apply([self.command(op, caller)])[0]
 
     def do(self, *ops: c.Op) -> Result:
         for op in ops:
@@ -317,3 +327,31 @@ def test_history_and_diff_do_not_reach_the_trash(shard: Shard) -> None:
     assert not shard.world.read(Caller(), GetAttr(entry))
     for request in (History(entry), Diff(entry, entry)):
         assert shard.world.read(Caller(), request) == Stale.code
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize("end", ["deleted", "expired"])
+def test_a_copy_from_a_snapshot_that_ends_in_its_entry(
+    shard: Shard, end: str, *, is_atomic: bool
+) -> None:
+    """Only a clone holds the version then, so the result is open."""
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Create(at(b"a"), b"f", 0o666))
+    version = shard.do(SnapshotCreate(at(b"a"), "s", b"/a", ttl_ns=10**12)).value.version
+    shard.do(Clone(At(), At(), b"c", snapshot="s"))
+    copy: c.Op = Copy(at(b"a", b"f"), At(), b"g", CopyMode.REPLACE, 0o666, version)
+    if is_atomic:
+        copy = c.Atomic((copy, CopyRange(at(b"a", b"f"), at(b"g"), 0, 0, 1, version)))
+    if end == "deleted":
+        entry = [shard.command(op) for op in (copy, SnapshotDelete("s"), copy)]
+        assert not shard.world.apply(entry)[0].code
+    else:
+        shard.world.apply([shard.command(copy)], cluster_step=2 * 10**12)
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_copy_from_the_origin_of_a_new_clone(shard: Shard, *, is_atomic: bool) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    version = shard.do(c.Mkdir(At(), b"a", 0o777), c.Create(at(b"a"), b"f", 0o666)).version
+    copy = Copy(at(b"a", b"f"), At(), b"g", CopyMode.CREATE, 0o666, version)
+    ops = CloneFirst(at(b"a"), At(), b"c"), copy
+    shard.world.apply([shard.command(op) for op in ([c.Atomic(ops)] if is_atomic else ops)])

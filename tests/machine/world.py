@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing, importing, orphans, past, planning
+from tests.machine import comparing, importing, origins, orphans, past, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -167,6 +167,7 @@ class World:
         self.cluster_ns += cluster_step
         self.index += 1
         position = Position(self.index, 1, b"")
+        commands = origins.without_open_copies(self.model, self.wall_ns, self.cluster_ns, commands)
         payloads = [encode_command(command) for command in commands]
         present, undos = self.machine._txn.present, self.model.state.undos
         self.model.choices.forgotten = {one for one in undos if not load_record(present, one)}
