@@ -96,6 +96,15 @@ class Answer(NamedTuple):
         is_forbidden = self.status == 403 and self.code != ARCHIVED_CODE
         return self.blames_key or is_forbidden or (self.status == 400 and not self.code)
 
+    @property
+    def may_be_race(self) -> bool:
+        """Whether MinIO may have refused a PUT only because of a concurrent deletion.
+
+        A deletion removes the empty directories above its object. If a PUT is creating them at that
+        moment, MinIO reports the failed mkdir exactly like a missing permission.
+        """
+        return (self.code, self.message) == ("AccessDenied", "Access Denied.")
+
 
 class Refused(Exception):
     """The error of a client that does not hide the server's answer in a text."""

@@ -95,7 +95,7 @@ class S3Client:
         *,
         use: Use = "objects",
     ) -> T:
-        """Send a request. Repeat it if the bucket has another region, or there are new credentials.
+        """Send a request. Repeat it for another region, for new credentials, or after a race.
 
         Raises:
             ObjectStoreError: the request failed, for whatever reason.
@@ -111,7 +111,9 @@ class S3Client:
                 raise
             except Exception as error:
                 if not last and (
-                    await self._is_renewed(error, renewals) or await self._has_moved(error, region)
+                    await self._is_renewed(error, renewals)
+                    or await self._has_moved(error, region)
+                    or (operation == "put" and answer_in(error).may_be_race)
                 ):
                     continue
                 raise self._typed(operation, name, error) from error

@@ -505,3 +505,20 @@ def test_an_unreachable_server_is_no_reason_for_single_deletions() -> None:
     with s3_mock(refuse("DeleteObjects", 503, "SlowDown")) as server:
         on(server, body)
     assert server.operations == ["DeleteObjects"]
+
+
+MINIO_DENIAL = error(403, "AccessDenied", "Access Denied.")
+
+
+@pytest.mark.parametrize("method", [S3Store.put, S3Store.create])
+def test_a_put_survives_a_race_with_a_deletion_in_minio(method: Callable) -> None:
+    with s3_mock(once(MINIO_DENIAL), once(MINIO_DENIAL)) as server:
+        on(server, lambda store: method(store, "x", b"x"))
+    assert server.buckets["bucket"] == {"team/x": b"x"}
+
+
+@pytest.mark.parametrize(("answer", "puts"), [(MINIO_DENIAL, 3), (error(403, "AccessDenied"), 1)])
+def test_a_real_denial_of_a_put_is_reported_at_once(answer: Answer, puts: int) -> None:
+    with s3_mock(lambda _: answer) as server, pytest.raises(ObjectStoreDenied):
+        on(server, lambda store: RetryingStore(store).put("x", b"x"))
+    assert len(server.seen) == puts
