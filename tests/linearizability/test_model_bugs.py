@@ -21,27 +21,30 @@ AsyncClient.publish = in_two_steps
 """The first file of a publish appears before the others."""
 
 SNAPSHOTS = """
-from nokv.state.store.families import Family
-from nokv.state.store.txn import Txn
+from contextlib import suppress
+from msgspec.structs import replace
+from nokv.state.machine import StateMachine
+from nokv.types.reads import BodyMap
 
-def without_history(txn, family, *more, delete=Txn.delete, **named):
-    pins = txn._pins
-    txn._pins = {} if family is Family.DENTRY else pins
-    try:
-        return delete(txn, family, *more, **named)
-    finally:
-        txn._pins = pins
+def present_first(machine, caller, request, read=StateMachine.read):
+    if isinstance(request, BodyMap):
+        with suppress(OSError):
+            return read(machine, caller, replace(request, at_version=0))
+    return read(machine, caller, request)
 
-Txn.delete = without_history
+StateMachine.read = present_first
 """
-"""A removed name also vanishes from snapshots."""
+"""A snapshot shows the present contents of each file that still exists."""
 
 COLLECTION = """
 from msgspec.structs import replace
 from nokv.state.ops.gc import collect_objects
+from nokv.state.reads import gc
 
-read = collect_objects.read_guards
-collect_objects.read_guards = lambda *given: replace(read(*given), pins=lambda view: ())
+def without_pins(source, read=gc.read_guards):
+    return replace(read(source), pins=lambda view: ())
+
+collect_objects.read_guards = gc.read_guards = without_pins
 """
 """The collector deletes objects that only snapshots and clones need."""
 
@@ -63,7 +66,7 @@ Group.read_index = lambda self, done: done(self.status().applied_index)
 READS = {"read", "open", "list", "tree", "past"}
 BUGS = {
     "publish": (PUBLISH, {"publish"}),
-    "snapshots": (SNAPSHOTS, READS | CHANGES),
+    "snapshots": (SNAPSHOTS, {"past", "tree"}),
     "collection": (COLLECTION, READS | {"objects"}),
     "orphans": (ORPHANS, {"collected"}),
     "stale read": (STALE_READ, READS | CHANGES),

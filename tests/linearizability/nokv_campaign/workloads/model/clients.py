@@ -74,6 +74,7 @@ class ModelWorkload(Workload):
         client.note("top", (attr.view, attr.inode), key=TOP)
         for name in (*DIRECTORIES, KEPT):
             await call(client, "publish", name, client.new_value(), "create")
+            await call(client, "snapshot", f"{name}-0", LEASES_S[-1])
         await call(client, "snapshot", HELD, 10**7)
         await call(client, "die", KEPT, 1)
 
@@ -82,8 +83,13 @@ class ModelWorkload(Workload):
         await call(client, *_choose(client.rng, client.new_value()))
 
     async def finish(self, client: Client) -> None:
-        await call(client, "objects")
         await call(client, "tree")
+        # Let the collector reach a last removed file, while snapshots and clones still exist.
+        await call(client, "write", f"{KEPT}/last", "last", "create")
+        last = await _objects_of(client.fs, absolute(f"{KEPT}/last"))
+        await call(client, "unlink", f"{KEPT}/last")
+        await _await_collection(client.fs, last)
+        await call(client, "objects")
         for snapshot in await client.fs.snapshots.list(TOP):
             if not snapshot.automatic:
                 await call(client, "past", snapshot.name)
@@ -245,22 +251,29 @@ async def _list_objects(fs: AsyncClient) -> list[str]:
     return sorted(object_text(*parse_name(name)[1:]) for name in names)
 
 
-async def _await_collection(fs: AsyncClient) -> list[str]:
-    """Return the stored objects as soon as live files use all of them, or when the time is up."""
+async def _objects_of(fs: AsyncClient, path: str) -> set[str]:
+    found = await ask(fs.core, fs.core.options, BodyMap(at(path), 0, CHUNK_BYTES), BodyMapReply)
+    shard = shard_of(found.attr.inode)
+    return {
+        object_text(shard, one.session, one.upload, one.chunk, one.block, one.piece)
+        for mapped in found.chunks
+        for one in mapped.chunk.objects
+    }
+
+
+async def _used_objects(fs: AsyncClient) -> set[str]:
+    """Return the objects of live files. This only ends a wait, and the model judges the result."""
+    paths = [file.path async for _, _, files in fs.walk(TOP) for file in files]
+    return {one for path in paths for one in await _objects_of(fs, path)}
+
+
+async def _await_collection(fs: AsyncClient, garbage: set[str] | None = None) -> list[str]:
+    """Return the stored objects when this garbage, or else all, is gone or the time is up."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + collector.COLLECT_S
     while True:
-        stored, used = await _list_objects(fs), set[str]()
-        async for _, _, files in fs.walk(TOP):
-            for file in files:
-                read = BodyMap(at(file.path), 0, CHUNK_BYTES)
-                found = await ask(fs.core, fs.core.options, read, BodyMapReply)
-                shard = shard_of(found.attr.inode)
-                used |= {
-                    object_text(shard, one.session, one.upload, one.chunk, one.block, one.piece)
-                    for mapped in found.chunks
-                    for one in mapped.chunk.objects
-                }
-        if used == set(stored) or loop.time() > end_s:
+        stored = await _list_objects(fs)
+        left = set(stored) ^ await _used_objects(fs) if garbage is None else garbage & set(stored)
+        if not left or loop.time() > end_s:
             return stored
         await asyncio.sleep(0.5)
