@@ -332,7 +332,7 @@ class State:
         """Drop the records of the past, so that a long log takes linear time.
 
         Afterwards the model cannot judge events, histories, merges, maps of bodies or `droppable`.
-        Bodies that ended after `before_ns` remain, and so do leased ones.
+        Bodies and sessions that ended after `before_ns` remain, and so do leased bodies.
         """
         leased = {(one.view, one.body) for own in self.sessions.values() for one in own.leases}
         self.bodies = {
@@ -344,8 +344,11 @@ class State:
         held |= {view for view, *_ in (*self.pins, *self.bodies)}
         self.views = {n: one for n, one in self.views.items() if not one.dead or n in held}
         self.events, self.appeared, self.objects = [], {}, {}
-        for session in self.sessions.values():
+        for session in list(self.sessions.values()):
             session.consumed = {one for one in session.consumed if one >= session.watermark}
+            # The client of an unused session may still repeat the command that opened it.
+            if session.died and session.died_cluster_ns < before_ns and session.acked:
+                del self.sessions[session.number]
 
     # ------------------------------------------------------------------ views
 
