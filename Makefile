@@ -122,12 +122,13 @@ test: lint
 test-more: venv
 	@$(BIN)/python -m pytest $(PARALLEL) --target test-more --times --durations 10
 
+# CI uses this seed. Raise it with each issue, and fix what it finds.
+SEED ?= 1
 # The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
-SEED ?= 0
 MINUTES ?= 45
 SPENT ?= 0
 
-## make proof        campaigns, the model, jobs, then long tests: SEED=0 MINUTES=45 ONLY="collector model"
+## make proof        campaigns, the model, jobs, then long tests: SEED=7 MINUTES=45 ONLY="collector model"
 .PHONY: proof
 proof: venv
 	@$(BIN)/python -m tests.proof --seed $(SEED) --minutes $(MINUTES) --spent $(SPENT) $(ONLY)
@@ -366,10 +367,10 @@ campaign: test-long
 
 SOAK_MINUTES ?= 60
 
-## make soak         steady work on real processes, of which nothing may grow: SEED=0 SOAK_MINUTES=60
+## make soak         steady work on real processes, of which nothing may grow: SEED=7 SOAK_MINUTES=60
 .PHONY: soak
 soak: venv
-	@$(BIN)/python -m tests.soak --seed $(SEED) --minutes $(SOAK_MINUTES)
+	@$(BIN)/python -m tests.soak --seed $(SEED) --minutes $(SOAK_MINUTES) $(ARGS)
 
 ## make bugs         the planted bugs and the faults of the stock Raft library, then `make mutate`
 .PHONY: bugs

@@ -15,11 +15,10 @@ from tests.proof import steps, turns
 from tests.proof.running import Runner, Step, is_proved
 
 LOGS = Path("build/proof").absolute()
-UNTRIED = Path(__file__).with_name("untried.txt")
 FINISHING_MINUTES = 25
 """After the last start, running steps get so long."""
 FILES_AT_ONCE = 2
-NAMES = (*steps.CAMPAIGNS, "model", "test-libraries", "test-jobs", "reboot")
+NAMES = (*steps.CAMPAIGNS, steps.IN_TURN, "model", "test-libraries", "test-jobs", "reboot")
 
 
 def parse() -> argparse.Namespace:
@@ -42,9 +41,8 @@ def choose(only: list[str], seed: int) -> tuple[list[str], dict[str, list[str]]]
     if only:
         return [*dict.fromkeys(only)], {}
     changed, files = turns.changed_lately(), steps.long_files()
-    untried = files & set(UNTRIED.read_text().splitlines())
-    names = [*NAMES, *turns.in_order(files - untried, changed, turns.commits() + seed)]
-    left_out = {"they are listed in tests/proof/untried.txt": sorted(untried)} if untried else {}
+    names = [*NAMES, *turns.in_order(files, changed, turns.commits() + seed)]
+    left_out: dict[str, list[str]] = {}
     for name, is_due in (
         ("test-libraries", turns.has_subject_changed(Path("tests/libraries"), changed)),
         ("reboot", turns.has_boot_changed(changed)),
@@ -95,8 +93,11 @@ def main() -> int:
             hosts = "containers" if enter else f"processes, without Docker: {reason}"
             campaigns = [steps.campaign(name, given.seed, enter) for name in steps.CAMPAIGNS]
             run(f"campaigns in {hosts}", campaigns)
-    run("model and libraries", [steps.model(given.seed), steps.target("test-libraries")], 2)
     run("jobs", [steps.target("test-jobs")])
+    run("model and libraries", [steps.model(given.seed), steps.libraries()], 2)
+    pair = steps.pair_in_turn(turns.commits() + given.seed)
+    title = "from the matrix: {workload} with {nemesis}".format_map(pair)
+    run(title, [steps.matrix_campaign(pair, given.seed)], late=True)
     run("machines with systemd", [steps.reboot()], late=True)
     files = [
         steps.long_tests(one, is_required=one in given.only) for one in names if one not in NAMES

@@ -13,7 +13,7 @@ from nokv.errors import DeadlineExceeded
 
 
 def is_missed_deadline(error: BaseException) -> bool:
-    """Return whether a test gave up waiting, as opposed to seeing a wrong result."""
+    """Return whether a test gave up waiting, as opposed to hanging or seeing a wrong result."""
     earlier = error
     while earlier := earlier.__context__:  # the cleanup after a failed assertion may time out
         if isinstance(earlier, AssertionError) and not is_missed_deadline(earlier):
@@ -21,8 +21,6 @@ def is_missed_deadline(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_missed_deadline, error.exceptions))
     frames = traceback.extract_tb(error.__traceback__)
-    if isinstance(error, pytest.fail.Exception):
-        return any(Path(frame.filename).stem == "pytest_timeout" for frame in frames[-3:-1])
     if isinstance(error, AssertionError):
         return bool(frames) and frames[-1].line.startswith("assert time.monotonic() <")
     return isinstance(error, TimeoutError | subprocess.TimeoutExpired | DeadlineExceeded)

@@ -25,6 +25,7 @@ class Outcome(Enum):
     LATE = "missed a deadline"
     NO_VERDICT = "had no verdict"
     ENDED = "was ended"
+    HUNG = "HUNG"
 
 
 UNDECIDED = (Outcome.LATE, Outcome.NO_VERDICT)
@@ -139,7 +140,7 @@ class Runner:
         if (code := run.process.poll()) is not None:
             return run.step.judge(code, run.folder)
         if self.now_s() >= run.begun_s + run.step.limit_s:
-            return Outcome.LATE
+            return Outcome.HUNG
         return Outcome.ENDED if self.now_s() >= self.end_s else None
 
     def _finish(self, run: _Run, outcome: Outcome) -> None:
@@ -150,8 +151,8 @@ class Runner:
         step.outcomes.append(outcome)
         print(f"{took_s:6.0f} s  {step.name} {outcome.value}", flush=True)
         lines = (run.folder / "log").read_text(errors="replace").splitlines()
-        if outcome in (Outcome.WRONG, *UNDECIDED):
-            self.has_failed |= outcome == Outcome.WRONG or len(step.outcomes) > 1
+        if outcome in (Outcome.WRONG, Outcome.HUNG, *UNDECIDED):
+            self.has_failed |= outcome not in UNDECIDED or len(step.outcomes) > 1
             errors = [line for line in lines[:-3] if line.startswith(("E ", "WARNING", "ERROR"))]
             step.cause = errors[:6] + lines[-3:]
             shown = [*lines[-LOG_LINES:], f"all output: {run.folder / 'log'}"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import shlex
 import subprocess
 import sys
@@ -16,14 +17,18 @@ from tests.proof.running import Outcome, Step
 
 from nokv.testing.programs import ProgramUnavailable, add_to_path
 from nokv_campaign import runs
+from nokv_campaign.nemeses import applying, matrix, time_for
 
 CAMPAIGNS = {
-    "publish": ("kill,partition,client-kill,store-errors", 1),
-    "snapshots": ("kill,restart,one-way,worker-kill", 2),
-    "collector": ("kill,partition,worker-kill,client-kill", 1),
-    "registers": ("kill,pause,partition,clock", 2),
+    "model-campaign": ("model", "kill,partition,pause,client-kill,worker-kill", 0),
+    "mount-campaign": ("locks", "kill,partition,mount-kill,mount-pause", 0),
+    "publish": ("publish", "kill,partition,client-kill,store-errors", 1),
+    "snapshots": ("snapshots", "kill,restart,one-way,worker-kill", 2),
+    "collector": ("collector", "kill,partition,worker-kill,client-kill", 1),
+    "registers": ("registers", "kill,pause,partition,clock", 2),
 }
-"""The nemeses of each workload, and its number of shards."""
+"""The workload, the nemeses and the number of shards of each step. With 0, the seed chooses."""
+IN_TURN = "matrix-campaign"
 FAULTS_S = 60
 MODEL_MINUTES = 3
 SEEDS_OF_MODEL = 1000
@@ -46,20 +51,43 @@ def start_engine(stack: ExitStack) -> tuple[list[str], str]:
         return [], str(error)[-500:]
 
 
-def campaign(workload: str, seed: int, enter: Sequence[str]) -> Step:
+def campaign(name: str, seed: int, enter: Sequence[str]) -> Step:
     """Return a campaign in the containers of the engine that `enter` leads to, or in processes."""
-    nemesis, shards = CAMPAIGNS[workload]
+    return _campaign(name, seed, enter, *CAMPAIGNS[name])
+
+
+def pair_in_turn(turn: int) -> dict[str, str]:
+    """Return an entry of the matrix, in an order in which the workload changes often."""
+    pairs = matrix()
+    random.Random(0).shuffle(pairs)
+    return pairs[turn % len(pairs)]
+
+
+def matrix_campaign(pair: dict[str, str], seed: int) -> Step:
+    """Return a campaign in processes, where each nemesis works without further setup."""
+    return _campaign(IN_TURN, seed, (), pair["workload"], pair["nemesis"], 0)
+
+
+def _campaign(
+    name: str, seed: int, enter: Sequence[str], workload: str, nemesis: str, shards: int
+) -> Step:
+    time_s = max(FAULTS_S, time_for(applying(workload) if nemesis == "all" else nemesis.split(",")))
     options = ["--hosts", "containers" if enter else "processes", "--workload", workload]
-    options += ["--nemesis", nemesis, "--shards", shards, "--time", FAULTS_S, "--seed", seed]
+    options += ["--nemesis", nemesis, "--time", time_s, "--seed", seed]
+    options += ["--shards", shards] if shards else []
     program = *enter, sys.executable, "-m", "nokv_campaign.main"
-    return Step(workload, lambda to: [*program, "--dir", to, "run", *options], LIMIT_S, by_verdict)
+    return Step(name, lambda to: [*program, "--dir", to, "run", *options], LIMIT_S, by_verdict)
 
 
 def by_verdict(code: int, folder: Path) -> Outcome:
-    verdict = next((run.verdict for run in runs.all_runs(folder)), None)
-    if verdict and verdict.outcome == runs.Outcome.VIOLATION:
-        return Outcome.LATE if verdict.only_deadlines else Outcome.WRONG
-    return Outcome.PASSED if verdict and code == 0 else Outcome.NO_VERDICT
+    for run in runs.all_runs(folder):
+        if (verdict := run.verdict) is None:
+            return Outcome.WRONG if run.history.exists() else Outcome.NO_VERDICT
+        if verdict.outcome == runs.Outcome.VIOLATION:
+            return Outcome.LATE if verdict.only_deadlines else Outcome.WRONG
+        if code == 0:
+            return Outcome.PASSED
+    return Outcome.NO_VERDICT
 
 
 def model(seed: int) -> Step:
@@ -74,6 +102,11 @@ def target(name: str, *arguments: str) -> Step:
         return ["make", "-s", name, f"ARGS={shlex.join([*_judged(to), *arguments])}"]
 
     return Step(name, command, LIMIT_S, by_pytest)
+
+
+def libraries() -> Step:
+    """Return a step that gets more time, because it shares the cores with the model at first."""
+    return replace(target("test-libraries"), limit_s=LIMIT_S + 60 * MODEL_MINUTES)
 
 
 def reboot() -> Step:

@@ -1,18 +1,20 @@
 """The rules by which `make proof` starts, repeats, ends and judges its steps."""
 
 import os
+import random
 from pathlib import Path
 
 import pytest
 from tests.proof import steps, turns
-from tests.proof.__main__ import UNTRIED, choose, report
+from tests.proof.__main__ import choose, report
 from tests.proof.deadlines import Deadlines
 from tests.proof.running import Outcome, Runner, Step, is_proved
 
 from nokv_campaign import runs
+from nokv_campaign.nemeses import matrix, plan_all
 
 ROOT = Path(__file__).parents[2]
-PASSED, WRONG, LATE, NO_VERDICT, ENDED = Outcome
+PASSED, WRONG, LATE, NO_VERDICT, ENDED, HUNG = Outcome
 HANG = "exec sleep 300"
 
 
@@ -56,10 +58,12 @@ def test_an_undecided_step_runs_once_more_alone(runner, first, second):
     assert is_proved(planned) == (second == 0) != runner.has_failed
 
 
-def test_a_step_that_hangs_is_late_and_is_killed(runner):
+def test_a_step_that_hangs_fails_at_once_and_is_killed(runner):
     script = f"trap '' INT; echo $$ > pid; {spend(10)}; {HANG}"
-    runner.run([hanging := step("a", script, script, limit_s=10)])
-    assert hanging.outcomes == [LATE, LATE]
+    runner.run([hanging := step("a", script, "true", limit_s=10, is_required=False)])
+    assert hanging.outcomes == [HUNG]
+    assert runner.has_failed
+    assert not is_proved([hanging])
     with pytest.raises(ProcessLookupError):
         os.kill(int(Path("pid").read_text()), 0)
 
@@ -81,7 +85,8 @@ def test_no_delay_hides_a_wrong_result(runner, end):
 
 
 def test_a_late_step_fails_if_no_time_remains_to_repeat_it(runner):
-    runner.run([late := step("a", f"{spend(70)}; {HANG}", limit_s=70, is_required=False)])
+    runner.run([late := step("a", "exit 2", f"{spend(70)}; {HANG}", is_required=False)])
+    assert late.outcomes == [LATE, ENDED]
     assert not is_proved([late])
 
 
@@ -98,6 +103,8 @@ def test_a_late_step_fails_if_no_time_remains_to_repeat_it(runner):
 def test_a_campaign_is_judged_by_its_verdict(verdict, only_deadlines, outcome, tmp_path):
     run = runs.create(tmp_path, runs.Options("publish", (), 1.0, 0))
     assert steps.by_verdict(0, tmp_path) == NO_VERDICT
+    run.history.touch()
+    assert steps.by_verdict(2, tmp_path) == WRONG
     run.save("verdict.json", runs.Verdict(verdict, (), (), only_deadlines))
     assert steps.by_verdict(runs.EXIT[verdict], tmp_path) == outcome
 
@@ -106,7 +113,7 @@ def test_a_campaign_is_judged_by_its_verdict(verdict, only_deadlines, outcome, t
     ("body", "outcome"),
     [
         ("assert time.monotonic() < 0", LATE),
-        ("timeout_sigalrm(request.node, get_env_settings(request.config))", LATE),
+        ("timeout_sigalrm(request.node, get_env_settings(request.config))", WRONG),
         ("raise ExceptionGroup('', [TimeoutError(), KeyError()])", WRONG),
         ("assert 1 == 2", WRONG),
         ("error = TimeoutError(); error.__context__ = AssertionError(); raise error", WRONG),
@@ -135,8 +142,27 @@ def test_changed_subjects_come_first_and_the_others_in_turn():
     others = ["tests/cluster/test_a.py", "tests/unit/fuse/snapshot/test_a.py"]
     files = {named, mounted, mirrored, *others}
     changed = {"fuse/nokv_fuse/live/keeper.py", "tests/cluster/test_b.py"}
-    assert turns.in_order(files, changed, 0) == [named, mounted, mirrored, *others]
-    assert turns.in_order(files, changed, 1) == [named, mirrored, mounted, *others[::-1]]
+    assert {tuple(turns.in_order(files, changed, turn)) for turn in range(10)} == {
+        (named, mounted, mirrored, *others),
+        (named, mirrored, mounted, *others[::-1]),
+    }
+
+
+def test_each_pair_of_the_matrix_gets_its_turn_and_enough_time(tmp_path):
+    pairs = [steps.pair_in_turn(turn) for turn in range(len(matrix()))]
+    assert sorted(pairs, key=str) == sorted(matrix(), key=str)
+    for pair in (one for one in pairs if one["nemesis"] != "all"):
+        command = steps.matrix_campaign(pair, 0).command(tmp_path)
+        time_s = command[command.index("--time") + 1]
+        assert plan_all(pair["nemesis"].split(","), 3, time_s, random.Random(0))
+
+
+@pytest.mark.parametrize(
+    "file",
+    ["nokv/nokv/fsspec/a.py", "nokv/nokv/client/datasets/a.py", "requirements/libraries.lock"],
+)
+def test_the_libraries_are_tested_after_a_change_of_what_they_use(file):
+    assert turns.has_subject_changed(Path("tests/libraries"), {file})
 
 
 @pytest.mark.parametrize(
@@ -163,5 +189,4 @@ def test_a_step_can_be_exempt_from_the_last_start(runner):
 def test_the_lists_name_what_exists():
     paths = [one for folder, subjects in turns.SUBJECTS.items() for one in (folder, *subjects)]
     paths += turns.BOOT
-    paths += [line for line in UNTRIED.read_text().splitlines() if not line.startswith("#")]
     assert not [path for path in paths if not (ROOT / path).exists()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 from collections.abc import Collection
 from pathlib import PurePath
@@ -14,7 +15,14 @@ SUBJECTS = {
     "tests/deploy": ("deploy",),
     "tests/exhaustive": ("nokv/nokv/state", "model"),
     "tests/faults": ("nokv/nokv/server", "nokv/nokv/kv", "replication"),
-    "tests/libraries": ("nokv/nokv/torch", "nokv/nokv/client/pieces", "nokv/nokv/client/training"),
+    "tests/libraries": (
+        "nokv/nokv/torch",
+        "nokv/nokv/client/pieces",
+        "nokv/nokv/client/training",
+        "nokv/nokv/client/datasets",
+        "nokv/nokv/fsspec",
+        "requirements/libraries.lock",
+    ),
     "tests/machine": ("nokv/nokv/state", "model"),
     "tests/manual": ("docs/guides", "docs/tutorials", "nokv/nokv/cli"),
     "tests/merging": ("nokv/nokv/client/versions", "nokv/nokv/state/ops/merging"),
@@ -68,7 +76,7 @@ def has_subject_changed(folder: PurePath, changed: Collection[str]) -> bool:
         top, *below = folder.parts[2:] or [""]
         subjects = ["/".join([one, *below]) for one in (f"nokv/nokv/{top}", f"{top}/nokv_{top}")]
     prefixes = tuple(f"{one.rstrip('/')}/" for one in (folder.as_posix(), *subjects))
-    return any(one.startswith(prefixes) and "/test_" not in one for one in changed)
+    return any(f"{one}/".startswith(prefixes) and "/test_" not in one for one in changed)
 
 
 def has_boot_changed(changed: Collection[str]) -> bool:
@@ -76,7 +84,7 @@ def has_boot_changed(changed: Collection[str]) -> bool:
 
 
 def in_order(files: Collection[str], changed: Collection[str], turn: int) -> list[str]:
-    """Sort test files into three groups, each of which begins one file later with each turn.
+    """Sort test files into three groups, and shuffle each one by the turn.
 
     1. The file has changed, or a module of its name.
     2. The subject of its folder has changed.
@@ -89,4 +97,4 @@ def in_order(files: Collection[str], changed: Collection[str], turn: int) -> lis
             groups[0].append(file)
         else:
             groups[1 if has_subject_changed(PurePath(file).parent, changed) else 2].append(file)
-    return [group[(turn + n) % len(group)] for group in groups for n in range(len(group))]
+    return [file for group in groups for file in random.Random(turn).sample(group, len(group))]
