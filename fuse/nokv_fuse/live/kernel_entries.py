@@ -27,8 +27,6 @@ class Entries:
     """The id of the snapshot that goes into st_ino, or 0."""
     owner: tuple[int, int] | None
     """The uid and gid to show for everything, because a user namespace has no others."""
-    forgets_directories: bool = False
-    """Whether `forget_surplus` includes directories."""
 
     def named(self, attr: Attr, parent: int, name: bytes, hole_bytes: int | None = None) -> Entry:
         """Return the entry of a name, which counts as a lookup."""
@@ -102,8 +100,8 @@ class Entries:
         )
 
     def forget_surplus(self) -> None:
-        """Make the kernel forget old files if it knows too many."""
-        if old := self.nodes.surplus(with_directories=self.forgets_directories):
+        """Make the kernel forget old files and directories if it knows too many."""
+        if old := self.nodes.surplus():
             closed = [one for one in old if one.id not in self.table.files]
             self.table.shared.kernel.forget_files(closed)
 

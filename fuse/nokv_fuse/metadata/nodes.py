@@ -60,7 +60,7 @@ def st_ino(view: int, inode: int, snapshot: int = 0) -> int:
 
 
 KNOWN_MAX: Final = 100_000
-"""Inodes after which the mount makes the kernel forget the oldest files, because each needs 600
+"""Inodes after which the mount makes the kernel forget the oldest ones, because each needs 600
 bytes. The kernel itself keeps them until the whole machine lacks memory."""
 
 BATCH: Final = 5000
@@ -289,20 +289,15 @@ class Nodes:
             for name in node.names:
                 self._named[name] = node
 
-    def surplus(self, *, with_directories: bool = False) -> list[Node]:
-        """Return files that the kernel should forget now, because it knows too many inodes.
-
-        Directories remain, because programs may work in them, unless `with_directories`.
-        """
+    def surplus(self) -> list[Node]:
+        """Return inodes that the kernel should forget now, because it knows too many."""
         if len(self._nodes) <= KNOWN_MAX or self._next < self._checked + BATCH:
             return []
         self._checked = self._next
         oldest = list(islice(self._nodes.values(), 2 * BATCH))
         for node in oldest:  # the kernel may still need some: then others are next
             self._nodes[node.id] = self._nodes.pop(node.id)
-        return [
-            node for node in oldest if not (node.is_top if with_directories else node.is_directory)
-        ]
+        return [node for node in oldest if not node.is_top]
 
     def settle(self, node: Node, attr: Attr) -> None:
         """Record the inode that a file of O_TMPFILE got with its first name."""

@@ -67,7 +67,6 @@ class SnapshotFilesystem(LiveFilesystem):
         assert top.snapshot is not None
         super().__init__(fs, top, memory=memory, wait_s=wait_s, kernel=kernel, touch=touch)
         self.entries.snapshot = 0  # st_ino is that of the live tree, so git trusts its index
-        self.entries.forgets_directories = True
         memory.metadata = DirectoryCache(memory.limit_bytes // 2)
         self._metadata = SnapshotMetadata(
             self.requests, self.nodes, self.lookups, memory.metadata, self._ended

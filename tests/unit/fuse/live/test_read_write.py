@@ -703,8 +703,8 @@ def test_a_sync_of_a_few_pages_does_not_wait_for_the_store() -> None:
     run(test)
 
 
-def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So the mount does not need more and more memory. Open files and directories remain."""
+def test_the_kernel_forgets_old_files_and_directories(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So the mount does not need more and more memory. Open files remain."""
     monkeypatch.setattr(nodes, "KNOWN_MAX", 20)
     monkeypatch.setattr(nodes, "BATCH", 5)
     known: dict[bytes, int] = {}
@@ -715,7 +715,7 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
         await client.mkdir("/d")
         await client.bulk_create("/", [f"{number:03}" for number in range(100)])
-        directory = (await fs.lookup(ROOT, 1, b"d")).node
+        known[b"d"] = (await fs.lookup(ROOT, 1, b"d")).node
         _, handle = await make(fs, b"open", b"data")
         for number in range(100):
             name = b"%03d" % number
@@ -723,7 +723,7 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
             while dropped:
                 fs.forget(known.pop(dropped.pop()), 1)
             assert len(known) <= 25
-        assert (await fs.getattr(ROOT, directory, None)).attr.nlink == 2
+        assert b"d" not in known
         assert await fs.read(handle, 0, 9) == b"data"
         assert (await fs.getattr(ROOT, known[b"099"], None)).attr.size == 0
 
