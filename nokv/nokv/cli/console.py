@@ -40,6 +40,8 @@ def add_console(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
+    from nokv.concurrency.unused_memory import share_heap
+
     need_extra("console")
     need_extra("agent")
     find_cluster(options)  # a shared console connects only when somebody signs in
@@ -51,6 +53,7 @@ def _run(options: argparse.Namespace) -> int:
         act_as_operator(options)
         if "caller" not in options:
             raise UsageError("--operator needs the admin secret", hint="put it into NOKV_TOKEN")
+    share_heap()
     asyncio.run(_serve(options))
     return 0
 

@@ -45,9 +45,17 @@ thread.start()
 thread.join()
 ctypes.CDLL(None).malloc_stats()
 """
+CONSOLE = """
+import asyncio, ctypes
+from nokv.cli import console, main
+console._serve = lambda _: asyncio.to_thread(bytearray, 10_000)
+assert main.main(["console", "--cluster", "127.0.0.1:1"]) == 0
+ctypes.CDLL(None).malloc_stats()
+"""
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has such heaps")
-def test_threads_share_one_heap():
-    done = subprocess.run([sys.executable, "-c", THREAD], capture_output=True, check=True)
+@pytest.mark.parametrize("program", [THREAD, CONSOLE], ids=["thread", "console"])
+def test_threads_share_one_heap(program):
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stderr.count(b"Arena ") == 1
