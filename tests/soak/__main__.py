@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import shlex
 import shutil
 import signal
 import sys
@@ -18,10 +19,10 @@ from pathlib import Path
 
 from tests.soak.drawing import picture
 from tests.soak.records import FIXED
-from tests.soak.rule import judge
+from tests.soak.rule import MEMORY_PER_HOUR_MAX, judge
 from tests.soak.sampling import Sampler
 from tests.soak.system import System
-from tests.soak.work import ACTIVITIES, leaders
+from tests.soak.work import ACTIVITIES
 
 OUTPUT = Path(__file__).parents[2] / "build" / "soak"
 SAMPLE_S = 7
@@ -30,13 +31,14 @@ STUCK_S = 120
 SKIPPED_MAX = 0.1
 """A late activity skips rounds. Above this share, the work is not steady enough for a verdict."""
 CYCLES_MIN = 3
+WEEK_HOURS = 7 * 24
 SETTLED_MINUTES = 60
 """In a shorter run, bounded caches may still be filling after the warm-up."""
 
 
 class Soak:
-    def __init__(self, seed: int, seconds: float) -> None:
-        self.seed, self.seconds = seed, seconds
+    def __init__(self, seed: int, seconds: float, leak: str | None) -> None:
+        self.seed, self.seconds, self.leak = seed, seconds, leak
         self.samples, self.problems, self.rounds, self.removed = [], [], Counter(), Counter()
         self._due_s = {}
         self._stop = threading.Event()
@@ -55,8 +57,11 @@ class Soak:
                 for seconds in range(SAMPLE_S, int(self.seconds), SAMPLE_S):
                     if self._stop.wait(start_s + seconds - time.monotonic()):
                         break
+                    system.progress = seconds / self.seconds
                     self.samples.append({"seconds": seconds} | sampler.take())
                     print(json.dumps(self.samples[-1]), file=file, flush=True)
+                    if self.leak:
+                        sampler.leak(self.leak)
                     for name, due_s in self._due_s.copy().items():
                         assert time.monotonic() < due_s + STUCK_S, f"{name}: a round does not end"
                     if seconds % 300 < SAMPLE_S:
@@ -71,9 +76,7 @@ class Soak:
     def _repeat(self, system: System, name: str, start_s: float) -> None:
         period_s, activity = ACTIVITIES[name]
         rng = random.Random(f"{self.seed} {name}")
-        # One node leads in the last quarter, because a step down may free what a leader has leaked.
-        seconds = self.seconds * (0.75 if activity is leaders else 1)
-        planned, skipped = int(seconds / period_s), 0
+        planned, skipped = int(self.seconds / period_s), 0
         try:
             with closing(activity(system, rng)) as rounds:
                 for n in range(planned):
@@ -102,10 +105,13 @@ class Soak:
                     self.problems.append(f"{name}: only {n} cycles")
         curves, last = judge(self.samples), self.samples[-1]
         (OUTPUT / "curves.svg").write_text(picture(curves))
-        yield f"\n{'curve':42}{'level':>14}{'ceiling':>14}"
+        yield f"\n{'curve':42}{'level':>14}{'ceiling':>14}{'slope per hour':>16}{'per week':>16}"
         for one in curves:
             if one.ceiling is not None:
-                yield f"  {one.name:40}{one.level:14,}{one.ceiling:14,}{'  GROWS' * one.grows}"
+                yield (
+                    f"  {one.name:40}{one.level:14,}{one.ceiling:14,}{one.per_hour:+16,.0f}"
+                    f"{one.per_hour * WEEK_HOURS:+16,.0f}{'  GROWS' * one.grows}"
+                )
             if one.grows:
                 self.problems.append(f"{one.name} grows: {one.level:,} is above {one.ceiling:,}")
         yield f"\n{'fixed lifetime':42}{'records':>14}{'rows':>14}  bound"
@@ -122,13 +128,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--minutes", type=int, default=60)
+    parser.add_argument(
+        "--leak", metavar="PROCESS", help="plant a leak of 4 MiB an hour, as in 'node 2 signer'"
+    )
     options = parser.parse_args()
     if options.minutes < 1:
         parser.error(f"--minutes must be at least 1, got {options.minutes}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     shutil.rmtree(OUTPUT, ignore_errors=True)
     (logs := OUTPUT / "logs").mkdir(parents=True)
-    soak = Soak(options.seed, 60 * options.minutes)
+    soak = Soak(options.seed, 60 * options.minutes, options.leak)
     try:
         with ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory(dir=OUTPUT))
@@ -140,11 +149,15 @@ def main() -> int:
     lines = list(soak.report()) if len(soak.samples) >= 4 else []
     lines += "", *(f"FAILED {problem}" for problem in soak.problems)
     if not soak.problems:
-        lines.append("Every curve has levelled off.")
+        mib = MEMORY_PER_HOUR_MAX >> 20
+        lines.append(
+            f"Passed: no level is above its ceiling, and no slope of memory is above {mib} MiB an"
+            f" hour ({mib * WEEK_HOURS} MiB a week). Slower growth is not ruled out."
+        )
     else:
         if options.minutes < SETTLED_MINUTES:
             lines.append(f"The curves need a run of {SETTLED_MINUTES} minutes to level off.")
-        lines.append(f"To repeat it: make soak SEED={options.seed} SOAK_MINUTES={options.minutes}")
+        lines.append(f"To repeat it: {shlex.join(sys.orig_argv)}")
     (OUTPUT / "report.txt").write_text("\n".join(lines) + "\n")
     print(*lines, f"The curves, samples and logs are in {OUTPUT}", sep="\n")
     return bool(soak.problems)

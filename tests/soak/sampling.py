@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections import Counter, defaultdict
 from contextlib import closing, suppress
 from pathlib import Path
 
 from tests.soak.records import FIXED, Census
+from tests.soak.startup.sitecustomize import LEAK_SIGNAL
 from tests.soak.system import BUCKET
 
 from nokv.kv.lmdb_store import open_reader
@@ -65,6 +67,13 @@ class Sampler:
             self.removed[name] += len(self._before[kind].keys() - present[kind].keys())
         self._before = present
         return dict(sample)
+
+    def leak(self, name: str) -> None:
+        """Make a process of the last sample leak a little memory."""
+        # The keeper of a mount ignores PYTHONPATH, so the signal would end it.
+        pids = {one: pid for pid, one in self._pids.items() if not one.endswith("mount")}
+        assert name in pids, f"--leak must be one of {sorted(pids)}, got {name!r}"
+        os.kill(pids[name], LEAK_SIGNAL)
 
     def _of_processes(self, sample) -> None:
         pids = {pid: name for top in self._system.pids.items() for name, pid in _processes(*top)}

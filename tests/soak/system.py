@@ -1,4 +1,4 @@
-"""Start the processes of a soak on loopback, with short lifetimes."""
+"""Start the processes of a soak on loopback, with short lifetimes and small caches."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from nokv.testing.gateway import LocalGateway
 from nokv.testing.minio import MinIO
 from nokv.types.values import Caller
 
+STARTUP = Path(__file__).with_name("startup")
 BUCKET = "soak"
 USER = "1000:1000"
 KEEP_S = 15
@@ -63,8 +64,11 @@ class System:
 
     def __init__(self, stack: ExitStack, folder: Path, logs: Path) -> None:
         self._stack, self.folder, self.logs = stack, folder, logs
+        self.progress = 0.0
+        """The share of the run that has passed."""
         for name in [name for name in os.environ if name.startswith(("NOKV_", "AWS_"))]:
             del os.environ[name]
+        os.environ["PYTHONPATH"] = str(STARTUP)
         (folder / "minio").mkdir()
         minio = stack.enter_context(MinIO(folder / "minio", log=logs / "minio.log"))
         os.environ.update(minio.environment, XDG_CACHE_HOME=str(folder / "user-cache"))

@@ -18,13 +18,15 @@ def growing(curves):
 
 LEVEL = {
     "memory: constant": lambda _: 50 * MIB,
-    "memory: warm-up": lambda s: min(s, 1200) * MIB,
+    "memory: warm-up": lambda s: min(s, 900) * MIB,
     "memory: late spike": lambda s: (500 if s > 3500 else 50) * MIB,
     "rows: noise": lambda s: random.Random(s).gauss(1000, 100),
     **{f"bytes: sawtooth of {n} s": lambda s, n=n: s % n * MIB for n in range(60, 901, 30)},
 }
 LEAKS = {
     "memory: 1 KiB a second": lambda s: 500 * MIB + 1024 * s,
+    "memory: 2.4 MiB an hour": lambda s: (50 + 2.4 * s / 3600) * MIB,
+    "memory: below large buffers": lambda s: (50 + 10 * (s % 60 < 20) + 4 * s / 3600) * MIB,
     "memory: after an early spike": lambda s: 500 * MIB * (1000 < s < 1050) + 1024 * s,
     "memory: a table that doubles": lambda s: 1024 << s.bit_length(),
     "descriptors: one in five minutes": lambda s: 30 + s // 300,
@@ -35,6 +37,11 @@ LEAKS = {
 
 def test_curves_that_level_off_pass():
     assert growing(LEVEL) == []
+
+
+def test_the_slope_of_a_line():
+    (curve,) = judge([{"seconds": s, "rows: line": s} for s in range(7, 1800, 7)])
+    assert curve.per_hour == pytest.approx(3600, rel=0.01)
 
 
 def test_slow_leaks_fail():

@@ -22,6 +22,7 @@ from itertools import count
 from urllib.parse import urljoin
 
 import requests
+from tests.soak.rule import EARLY
 from tests.soak.system import KEEP_S, USER, s3_client
 
 import nokv
@@ -29,6 +30,9 @@ from nokv.server.worker.expired_copies import UPLOAD_NS
 
 SIZES = (100, 4000, 20_000, 300_000)
 """Bodies in the metadata, in packs, and in objects of their own."""
+ONE_LEADER = (0.22, EARLY[1]), (0.75, 1)
+"""Node 1 leads in these parts of a run, so that the rule compares each node in the same role. The
+second part is longer, because a step down may free what a leader has leaked."""
 
 
 def files(system, rng):
@@ -243,7 +247,11 @@ def leaders(system, _rng):
             await admin.transfer(node)
 
     while True:
-        asyncio.run(transfer(system.cluster.leader() % 3 + 1))
+        leader = system.cluster.leader()
+        if not any(start <= system.progress <= end for start, end in ONE_LEADER):
+            asyncio.run(transfer(leader % 3 + 1))
+        elif leader != 1:
+            asyncio.run(transfer(1))
         yield
 
 
@@ -259,6 +267,6 @@ ACTIVITIES = {
     "cached mount": (5, partial(mount, "cached")),
     "write-back mount": (5, partial(mount, "write-back")),
     "console": (5, console),
-    "leader changes": (47, leaders),
+    "leadership": (47, leaders),
 }
 """The seconds from one round to the next, and the generator."""

@@ -14,6 +14,9 @@ from nokv.types.values import FileType
 SCHEMA_VERSION: Final = 12
 """A database with another one is deleted."""
 
+STATEMENTS_MAX: Final = 512
+"""Prepared statements that a connection keeps. Each new placed directory leads to new ones."""
+
 DATABASE_BYTES_MAX: Final = 16 * 1024**3
 ROWS: Final = 250
 """Rows of one INSERT. Each statement releases the interpreter's lock once."""
@@ -62,7 +65,9 @@ def connect(path: Path) -> sqlite3.Connection:
     Raises:
         sqlite3.DatabaseError: it is damaged, or of another version.
     """
-    db = sqlite3.connect(path, isolation_level=None, cached_statements=512, check_same_thread=False)
+    db = sqlite3.connect(
+        path, isolation_level=None, cached_statements=STATEMENTS_MAX, check_same_thread=False
+    )
     try:
         db.create_function("sequence", 1, lambda path: encode_name(sequence_of(decode_name(path))))
         db.executescript(
