@@ -54,6 +54,7 @@ jobs:
           - test-kernels
           - test-hosts
           - bugs
+          - soak
     steps:
       - uses: actions/checkout@v6
         with:

@@ -98,7 +98,7 @@ def test_every_make_target_exists() -> None:
 def test_the_workflow_runs_every_target_of_tests() -> None:
     jobs = yaml.safe_load(read(".github/workflows/tests.yml"))["jobs"]
     nightly = jobs["nightly"]["strategy"]["matrix"]["target"]
-    every = {*TARGETS, "test-readers", "test-pythons"}
+    every = {*TARGETS, "test-readers", "test-pythons", "soak"}
     in_ci = re.findall(r"^make (test\S*)", read(".ci/run"), re.MULTILINE)
     assert {*in_ci, *nightly} == every - {"test-kubernetes"}  # needs a cluster
     selected = set(re.findall(r"--target ([a-z-]+)", read("Makefile")))
