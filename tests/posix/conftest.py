@@ -38,7 +38,8 @@ READ_BY_READERS: Final = {"test_a_second_pass_costs_nothing", "test_a_snapshot_t
 
 WRITE_BACK_MODULES: Final = {
     *("calls", "test_comparing", "test_comparing_faults", "test_failures", "test_loads"),
-    *("test_machines", "test_programs", "test_suite_scripts", "test_suites"),
+    *("test_large_directory", "test_machines", "test_programs", "test_suite_scripts"),
+    *("test_fsx", "test_pjdfstest", "test_stress_ng", "test_stress_ng_links"),
 }
 """The others test options of their own, which choose what is mounted."""
 

@@ -8,14 +8,11 @@ from typing import Final
 
 import pytest
 from tests.posix.conftest import Namespace
+from tests.posix.loads import LARGE, MIB, memory_kib
 
 import nokv
 
 pytestmark = pytest.mark.fuse
-
-LARGE: Final = (pytest.mark.mount, pytest.mark.timeout(1800))
-
-MIB: Final = 1024
 
 OPENING: Final = """
 import os, resource, sys
@@ -56,15 +53,6 @@ assert all(open(name).read() + ".done" == name for name in os.listdir() if name 
 """
 
 
-def memory_kib(mount: Namespace) -> int:
-    """Return the most memory that the process of the mount has used."""
-    script = """
-import os, sys
-pid = os.getxattr(sys.argv[1], "system.nokv.process").decode()
-print(next(line.split()[1] for line in open(f"/proc/{pid}/status") if line.startswith("VmHWM")))"""
-    return int(mount.run(sys.executable, "-c", script, str(mount.directory)).stdout)
-
-
 @pytest.mark.mount
 @pytest.mark.parametrize("count", [3_000, pytest.param(30_000, marks=LARGE)])
 def test_a_directory_of_many_entries(address: str, mount: Namespace, count: int) -> None:
@@ -86,19 +74,6 @@ def test_a_directory_of_many_entries(address: str, mount: Namespace, count: int)
     assert mount.shell(
         f"cd $M/many-{count}; readlink {last}; rm {last}; ls -f | wc -l", timeout_s=600
     ) == (f"t\n{count + 1}\n")
-
-
-@pytest.mark.mount
-@pytest.mark.timeout(1800)
-def test_a_directory_of_a_million_entries(address: str, mount: Namespace) -> None:
-    with nokv.connect_sync(address) as fs:
-        fs.mkdir(path := f"{mount.top}/million")
-        for start in range(0, 1_000_000, 1000):
-            fs.bulk_create(path, [f"{name:07}" for name in range(start, start + 1000)])
-    before = memory_kib(mount)
-    script = "cd $M/million; ls -f | sort -u | wc -l; find . -type f -size 0 | wc -l"
-    assert mount.shell(script, timeout_s=1500).split() == ["1000002", "1000000"]
-    assert memory_kib(mount) - before < 250 * MIB
 
 
 @pytest.mark.mount

@@ -12,7 +12,6 @@ from typing import Final
 
 import pytest
 from tests.posix.conftest import Namespace
-from tests.posix.test_loads import memory_kib
 from tests.unit.client.loopback import Cluster, serving
 
 import nokv
@@ -178,29 +177,4 @@ def test_a_snapshot_that_ends(space: Namespace, address: str) -> None:
     assert out.count("Stale file handle") == 3
     assert "100000" in out
     assert json.loads(space.nokv("stats", str(space.directory), "--json"))["errors"]["ESTALE"]
-    space.unmount()
-
-
-@pytest.mark.mount
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("each", [10, 1000])
-@pytest.mark.parametrize("kind", ["snapshot", "live"])
-def test_a_walk_of_a_million_files(
-    space: Namespace, address: str, binding: str, each: int, kind: str
-) -> None:
-    if binding != "direct":
-        pytest.skip("pyfuse3 cannot make the kernel forget directories")
-    name = f"walk-{kind}-{each}"
-    with nokv.connect_sync(address) as fs:
-        fs.mkdir(f"/{name}/0", parents=True)
-        for number in range(10_000 // each):
-            fs.mkdir(f"/{name}/0/{number}")
-            fs.bulk_create(f"/{name}/0/{number}", [f"sample-{n:07}" for n in range(each)])
-        for number in range(1, 100):
-            fs.clone(f"/{name}/0", f"/{name}/{number}")
-        fs.snapshots.create(f"/{name}", name)
-    live = ("--subdir", f"/{name}", "--cache-metadata")
-    space.mount(*(live if kind == "live" else ("--snapshot", name)), "--memory", "64MiB")
-    assert space.shell("find $M -type f -size 0 | wc -l", timeout_s=1500) == "1000000\n"
-    assert memory_kib(space) < (64 + 150) * 1024
     space.unmount()
