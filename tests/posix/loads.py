@@ -1,4 +1,4 @@
-"""Measures a mount under large loads. Each load of a million files has its own test file."""
+"""Measures a mount under large loads. Those that take minutes have their own test files."""
 
 from __future__ import annotations
 
