@@ -119,6 +119,7 @@ def test_a_violation_is_shown_and_text_stays_text(
     assert main.main(["--dir", str(tmp_path), "show"]) == 1
     assert "read" in capsys.readouterr().out
     assert main.main(["--dir", str(tmp_path), "judge", run.name]) == 1
+    assert main.main(["--dir", str(tmp_path), "show", f"{run.path}/"]) == 1
     assert main.main(["--dir", str(tmp_path), "judge", "another"]) == 2
 
 

@@ -3,18 +3,20 @@
 import asyncio
 import json
 import random
+import shutil
 import sys
-from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.client.loopback import client
 
 from nokv.client.cluster.command_stream import CommandStream
 from nokv.client.fs import AsyncClient
-from nokv.errors import DeadlineExceeded, NotFound
+from nokv.errors import DeadlineExceeded, VersionNotPinned
 from nokv.state.machine import StateMachine
 from nokv.state.store.memory import MemoryKV
 from nokv_campaign import applied_log
+from nokv_campaign.histories import HistoryError
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.workloads.model import clients, replay
 from nokv_campaign.workloads.model.calls import CHANGES, DONE, TOP, read_history
@@ -75,7 +77,7 @@ def test_concurrent_clients_get_the_answers_of_the_model(record, monkeypatch):
     monkeypatch.setattr(replay, "FORGET_NS", 0)
     rng = random.Random(1)
     drawn = [clients._choose(rng, f"v{number}") for number in range(600)]
-    quick = [one for one in drawn if one[0] not in {"die", "open"}]
+    quick = [one for one in drawn if one[0] != "open"]
     history = record(quick[::3], quick[1::3], quick[2::3])
     assert replay.check(history) == []
     assert {
@@ -122,21 +124,43 @@ def test_an_answer_must_agree_with_the_effect(record, call, end, holds):
     assert blamed(rewrite(record([START, call]), "AaBb", b=end)) == ([] if holds else [call])
 
 
-def test_a_call_without_an_answer_takes_effect_at_most_once(record, monkeypatch):
-    async def twice(*arguments, rollback=AsyncClient.rollback, **named):
+@pytest.mark.parametrize(
+    ("method", "call"),
+    [
+        ("rollback", ("rollback", "a", "a-0")),
+        ("write_bytes", WRITE),
+        ("publish", ("publish", "a", "v2", "replace")),
+    ],
+)
+def test_a_call_without_an_answer_takes_effect_at_most_once(record, monkeypatch, method, call):
+    once = getattr(AsyncClient, method)
+
+    async def twice(*arguments, **named):
         for _ in range(2):
-            await rollback(*arguments, **named)
+            await once(*arguments, **named)
         raise DeadlineExceeded
 
-    monkeypatch.setattr(AsyncClient, "rollback", twice)
-    call = "rollback", "a", "a-0"
-    assert blamed(record([START, ("snapshot", "a-0", 30), call])) == [call]
+    async def plant(_):
+        monkeypatch.setattr(AsyncClient, method, twice)
+
+    assert blamed(record([START, ("snapshot", "a-0", 30), plant, call])) == [call]
+
+
+def test_a_pin_lasts_as_long_as_its_session(record, monkeypatch):
+    monkeypatch.setattr(clients, "_read_tree", Mock(side_effect=VersionNotPinned))
+    assert blamed(record([START, ("tree",)])) == [("tree",)]
+
+
+def test_a_run_without_its_log_has_no_verdict(record):
+    history = record([START])
+    shutil.rmtree(history.with_name(applied_log.FOLDER))
+    with pytest.raises(HistoryError):
+        replay.check(history)
 
 
 def test_a_change_must_do_what_was_asked(record, monkeypatch):
     async def remove_more(fs, path):
-        with suppress(NotFound):
-            await fs.remove_tree(path.rpartition("/")[0])
+        await fs.remove_tree(path.rpartition("/")[0])
 
     monkeypatch.setattr(AsyncClient, "unlink", remove_more)
     assert blamed(record([START, ("unlink", "a/x")])) == [("unlink", "a/x")]

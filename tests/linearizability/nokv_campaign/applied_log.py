@@ -58,7 +58,7 @@ def read(folder: Path, shard: int) -> list[Entry]:
     """
     log: dict[int, Entry] = {}
     decode = msgspec.json.Decoder(Entry).decode
-    with (folder / f"shard-{shard}.jsonl").open("rb") as lines:
+    with suppress(FileNotFoundError), (folder / f"shard-{shard}.jsonl").open("rb") as lines:
         for line in lines:
             with suppress(msgspec.DecodeError):
                 entry = decode(line)

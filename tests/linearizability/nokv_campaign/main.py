@@ -127,7 +127,7 @@ def _run_one(given: argparse.Namespace) -> int:
     from nokv_campaign.nemeses import NEMESES, applying, plan_all
     from nokv_campaign.workloads import WORKLOADS
 
-    nemesis = tuple(name for name in given.nemesis.split(",") if name)
+    nemesis = tuple(given.nemesis.replace(",", " ").split())
     if nemesis == ("all",):
         nemesis = tuple(applying(given.workload)) if given.workload in WORKLOADS else ()
     unknown = [name for name in nemesis if name not in NEMESES]
@@ -225,7 +225,8 @@ def _judge(given: argparse.Namespace) -> int:
 def _find(given: argparse.Namespace) -> Run | None:
     from nokv_campaign import runs
 
-    found = [one for one in runs.all_runs(given.dir) if given.name in {None, one.name}]
+    name = given.name and Path(given.name).name
+    found = [one for one in runs.all_runs(given.dir) if name in {None, one.name}]
     if found:
         return found[-1]
     what = f"no run {given.name}" if given.name else "no run"

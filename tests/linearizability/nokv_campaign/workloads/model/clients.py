@@ -25,11 +25,11 @@ from nokv.testing.evidence import list_names
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import BodyMap, BodyMapReply
 from nokv.types.shards import shard_of
-from nokv_campaign.record import BROKEN, MAYBE, Client
+from nokv_campaign.record import BROKEN, MAYBE, PROCESSES, Client
 from nokv_campaign.workloads import collector
 from nokv_campaign.workloads.model import calls, dying, replay
 from nokv_campaign.workloads.model.calls import CHANGES, DONE, TOP, Argument, absolute, body_of
-from nokv_campaign.workloads.model.oracle import object_text
+from nokv_campaign.workloads.model.oracle import listing, object_text
 from nokv_campaign.workloads.workload import Finding, Workload
 
 DIRECTORIES: Final = "abc"
@@ -51,13 +51,15 @@ FAULTS: Final = (
     errors.SessionExpired,
 )
 """A fault may cause these errors. They are no answers, and the call must have had no effect."""
-GIVING_UP: Final = {
-    "open": errors.Stale,  # The session has ended.
-    "tree": errors.VersionNotPinned,  # Likewise.
+CONTENDED: Final = {
     "rename": errors.PredicateFailed,  # A file kept changing on its way to another view.
     "snapshot": errors.LockHeld,  # With shards, another client claims the name.
 }
-"""The same for single calls."""
+"""Other clients may cause these."""
+RELEASED: Final = (errors.Stale, errors.VersionNotPinned)
+"""The end of a session causes these, because it releases open files and pins."""
+DEATH_STEPS: Final = 150
+"""Each client lets another one die once in so many steps."""
 
 _on_send: Final[ContextVar[Callable[[object], None]]] = ContextVar("on_send")
 
@@ -67,6 +69,9 @@ class ModelWorkload(Workload):
 
     top = TOP
     needs_log = True
+
+    def __init__(self) -> None:
+        self._steps = 0
 
     async def begin(self, client: Client) -> None:
         await client.fs.mkdir(TOP, exist_ok=True)
@@ -81,6 +86,9 @@ class ModelWorkload(Workload):
     async def step(self, client: Client) -> None:
         await asyncio.sleep(client.rng.uniform(0, PAUSE_S))
         await call(client, *_choose(client.rng, client.new_value()))
+        self._steps += 1
+        if self._steps % DEATH_STEPS == DEATH_STEPS // 5:
+            await call(client, "die", client.rng.choice(DIRECTORIES), client.rng.randint(1, 2))
 
     async def finish(self, client: Client) -> None:
         await call(client, "tree")
@@ -109,8 +117,12 @@ class ModelWorkload(Workload):
 
     @classmethod
     def is_void(cls, history: Path) -> bool:
-        done = {one.argument[0] for one in calls.read_history(history).events if one.answer == DONE}
-        return not done >= {*CHANGES, "die"}
+        done = {
+            one.argument[0]
+            for one in calls.read_history(history).events
+            if one.process > PROCESSES and one.end == "ok" and not hasattr(errors, str(one.answer))
+        }
+        return not done >= {*CHANGES, "die", "read", "past"}
 
 
 def _choose(rng: random.Random, value: str) -> Argument:
@@ -133,9 +145,9 @@ def _choose(rng: random.Random, value: str) -> Argument:
         ("list", rng.choice(("", one))): 5,
         ("tree",): 3,
         ("past", rng.choice((any_snapshot, any_snapshot, HELD))): 6,
-        ("open", file, round(rng.uniform(0, 8), 1)): 0.2,
+        ("open", file, rng.choice((0.1, 0.3))): 2,
+        ("open", file, rng.randint(1, 8)): 0.2,
         ("objects",): 0.5,
-        ("die", one, rng.randint(1, 2)): 0.2,
     }
     return rng.choices(list(weights), list(weights.values()))[0]
 
@@ -144,6 +156,7 @@ async def call(client: Client, name: str, *arguments: object) -> None:
     """Make a call, and record it with its commands and its answer."""
 
     async def answer() -> object:
+        session = client.fs.core.session_now
         try:
             if name not in CHANGES:
                 return await _observe(client, (name, *arguments))
@@ -151,7 +164,8 @@ async def call(client: Client, name: str, *arguments: object) -> None:
         except errors.SnapshotGone:
             return errors.NotFound.__name__
         except errors.NokvError as error:
-            is_fault = isinstance(error, (*MAYBE, *FAULTS, GIVING_UP.get(name, ())))
+            is_fault = isinstance(error, (*MAYBE, *FAULTS, CONTENDED.get(name, ())))
+            is_fault |= isinstance(error, RELEASED) and not (session and session.valid)
             if is_fault and not isinstance(error, BROKEN):
                 raise
             return type(error).__name__
@@ -215,7 +229,7 @@ async def _observe(client: Client, argument: Argument) -> object:
                 await asyncio.sleep(pause_s)
                 return calls.value_of(await file.read())
         case "list", path:
-            return await fs.listdir(absolute(path))
+            return listing(await fs.read_page(absolute(path)))
         case ("tree",):
             async with fs.pinned(TOP) as pinned:
                 return await _read_tree(pinned, TOP)

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from nokv.errors import BY_CODE, AlreadyExists, CrossesView, NokvError, NotFound
 from nokv.types import commands as c
 from nokv.types.copies import Copy, CopyMode
-from nokv.types.reads import PRESENT, GetAttr, Read, ReadDir
+from nokv.types.reads import PRESENT, DirPage, GetAttr, Read, ReadDir
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, GetSnapshot, Rollback, SnapshotCreate, SnapshotDelete
 from nokv_campaign.workloads.model import calls
@@ -35,11 +35,19 @@ class Namespace(NamedTuple):
     tree: Any
     snapshots: list[tuple[str, int, Any]]
     """The name, the end of the lease and the tree of each one."""
+    generations: set[tuple[Key, int]]
+    """Of all files, so that writing the same bytes again is a change. A trial has other ones."""
 
 
 def object_text(shard: int, session: int, *numbers: int) -> str:
     """Return the name of an object without its volume and its leading zeros."""
     return "/".join([f"{shard:x}-{session:x}", *(f"{one:x}" for one in numbers)])
+
+
+def listing(page: DirPage) -> dict[str, str]:
+    """Return the inode and generation of each name, which expose a command that ran twice."""
+    entries = page.entries
+    return {one.name.decode(): f"{one.inode}.{one.attr.generation}" for one in entries if one.attr}
 
 
 class Oracle:
@@ -53,10 +61,12 @@ class Oracle:
 
     def namespace(self, model: Model) -> Namespace:
         """Return what a model shows."""
+        generations = set()
 
         def tree(forest: Forest, key: Key) -> object:
             inode = forest.inodes[key]
             if not inode.is_directory:
+                generations.add((key, inode.generation))
                 return self._value(inode.sha256)
             return {name.decode(): tree(forest, one) for name, one in sorted(inode.entries.items())}
 
@@ -66,7 +76,8 @@ class Oracle:
             for name, one in model.state.snapshots.items()
             if not one.is_over(model.cluster_ns)
         ]
-        return Namespace(tree(forest, self._top) if self._top in forest.inodes else {}, snapshots)
+        present = tree(forest, self._top) if self._top in forest.inodes else {}
+        return Namespace(present, snapshots, generations)
 
     def objects(self) -> set[str]:
         """Return the objects that must exist."""
@@ -150,7 +161,7 @@ class Oracle:
             case "read" | "open", path, _:
                 return self._value(self._read(GetAttr(self._at(path))).attr.sha256)
             case "list", path:
-                return [one.name.decode() for one in self._read(ReadDir(self._at(path))).entries]
+                return listing(self._read(ReadDir(self._at(path), plus=True)))
             case ("tree",):
                 return self._read_tree(At(*self._top), PRESENT)
             case "past", name:

@@ -22,6 +22,7 @@ from nokv.types.shards import shard_of
 from nokv.wire.codec import decode_command
 from nokv_campaign import applied_log
 from nokv_campaign.applied_log import Entry
+from nokv_campaign.histories import HistoryError
 from nokv_campaign.record import PROCESSES
 from nokv_campaign.workloads.model.calls import CHANGES, DONE, Call, History, read_history
 from nokv_campaign.workloads.model.oracle import Oracle
@@ -52,6 +53,8 @@ def check(history: Path) -> list[Finding]:
     recorded = read_history(history)
     try:
         log = applied_log.read(history.with_name(applied_log.FOLDER), shard_of(*recorded.top))
+        if not log:
+            raise HistoryError(f"the folder {applied_log.FOLDER} beside it lacks the committed log")
         _Replay(recorded, log).run()
     except applied_log.Disagreement as error:
         return [Finding(str(error))]
@@ -157,7 +160,8 @@ class _Replay:
             raise self._violation(call, f"But it took effect, by {effect}.")
         if answer != DONE:
             raise self._violation(call, f"The model answers {answer!r} at {effect}.")
-        for have, want in zip(self._namespace, oracle.namespace(wanted), strict=True):
+        left, asked = self._namespace, oracle.namespace(wanted)
+        for have, want in (left.tree, asked.tree), (left.snapshots, asked.snapshots):
             if have != want:
                 raise self._violation(call, f"{effect} leaves {have}. The model has {want}.")
         self._applied.add(call)
