@@ -53,6 +53,8 @@ class Handle(Struct, eq=False):
     """When a write last found the directory of the file, which has no name (monotonic)."""
     is_logged: bool = False
     """Whether the loss of its writes was logged."""
+    executes: bool = False
+    """Whether execve(2) has opened it."""
 
     def check_write(self) -> None:
         """Raise the error of a failed publish, twice. `check` raises it again.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -16,7 +17,10 @@ from nokv_fuse.files.file import File, Shared
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node
-from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened, lost_in_crash
+from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened, lost_in_crash, os_error
+
+FMODE_EXEC: Final = 0x20
+"""The kernel adds this flag to the OPEN of execve(2)."""
 
 IGNORED_S: Final = 1.0
 """A program that renames a file so soon after a failed close(2) has ignored the error, as Rust's
@@ -69,6 +73,7 @@ class OpenFiles:
         node, generation = file.node, file.contents.attr.generation
         reads = flags & os.O_ACCMODE != os.O_WRONLY
         handle = Handle(next(self.numbers), node.id, generation, reads, writes)
+        handle.executes = bool(flags & FMODE_EXEC)
         file.handles.add(handle)
         self.handles[handle.number] = handle
         self._touch(handle)
@@ -80,6 +85,16 @@ class OpenFiles:
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
             return Opened(handle.number, FOPEN_DIRECT_IO)
         return Opened(handle.number, FOPEN_KEEP_CACHE if is_cached else 0)
+
+    def check_not_running(self, node: int, flags: int) -> None:
+        """Raise ETXTBSY for O_RDONLY | O_TRUNC on a running program.
+
+        With these flags, the kernel checks that only after OPEN has emptied the file.
+        """
+        if flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY | os.O_TRUNC:
+            file = self.files.get(node)
+            if file is not None and any(one.executes for one in file.handles):
+                raise os_error(errno.ETXTBSY)
 
     def get(self, number: int) -> tuple[Handle, File]:
         """Return a handle and its file. Raises EIO if it has not survived a crash."""

@@ -186,6 +186,7 @@ class HandleRow(Plain, tag=6):
     has_failed: bool
     is_replaced: bool | None
     rest: HandleRest | None = None
+    executes: bool = False
 
 
 class HandleClosed(Plain, tag=7):

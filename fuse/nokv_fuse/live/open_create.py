@@ -58,6 +58,7 @@ class Opening(Names, Closing):
         # Threads outside of this PID namespace share the number 0, and so each other's retries.
         if is_retired and (writes or truncates or not is_retry or not who.pid):
             raise self.lookups.stale(who.pid)
+        self.table.check_not_running(node, flags)
         attr = file.contents.attr
         is_sparse = file.contents.stored_bytes < file.contents.size
         # The kernel would read no further than the old size, and show no holes.

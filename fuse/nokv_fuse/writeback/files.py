@@ -45,6 +45,7 @@ class OverlayFiles(OverlayReads):
         if not self.cache.kernel_has(found, attr, time.monotonic_ns()):
             self.live.kernel.forget_attributes(node)
         if truncates:
+            self.table.check_not_running(node, flags)
             self._truncate(overlay, found, inode, 0, clear_set_id=who.uid != 0)
         writes = flags & os.O_ACCMODE != os.O_RDONLY
         opened = self.table.open(

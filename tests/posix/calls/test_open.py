@@ -104,6 +104,8 @@ def test_a_program_that_runs_cannot_be_written() -> None:
     pid = os.posix_spawn("sleep", ["sleep", "100"], {})
     fails(errno.ETXTBSY, os.open, "sleep", os.O_WRONLY)
     fails(errno.ETXTBSY, os.truncate, "sleep", 0)
+    fails(errno.ETXTBSY, os.open, "sleep", os.O_RDONLY | os.O_TRUNC)
+    assert read("sleep") == read("/bin/sleep")
     os.kill(pid, 9)
     os.waitpid(pid, 0)
     with opened("sleep", os.O_WRONLY):
