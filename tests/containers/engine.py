@@ -68,10 +68,12 @@ def engine() -> Iterator[Engine]:
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         first = int(children[0])
         enter = ["nsenter", f"--target={first}", "--net", "--mount", "--pid"]
-        yield Engine(host, client, [*enter, "env", f"DOCKER_HOST={host}"])
-        for container in client.containers.list(all=True):
-            container.remove(force=True)  # Otherwise its cgroups remain.
-        client.close()
+        try:
+            yield Engine(host, client, [*enter, "env", f"DOCKER_HOST={host}"])
+        finally:
+            for container in client.containers.list(all=True):
+                container.remove(force=True)  # Otherwise its cgroups remain, and may be frozen.
+            client.close()
     finally:
         os.kill(first, signal.SIGKILL)  # It ends after all other processes of the namespace.
         process.wait()

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -81,6 +82,8 @@ class ContainerNodes(LocalCluster):
     def __init__(self, run: Run, folder: ClusterFolder) -> None:
         super().__init__(folder)
         self._run = run
+        self._executing = defaultdict[int, threading.Lock](threading.Lock)
+        """By node. If Docker suspends a container while a command starts there, both hang."""
 
     def container(self, node: int) -> Container:
         """Return the container of a node that was started once."""
@@ -113,7 +116,8 @@ class ContainerNodes(LocalCluster):
         container = self.container(node)
         with suppress(APIError):  # It does not run.
             if number == signal.SIGSTOP:
-                container.pause()
+                with self._executing[node]:
+                    container.pause()
             elif number == signal.SIGCONT:
                 container.unpause()
             else:
@@ -132,9 +136,13 @@ class ContainerNodes(LocalCluster):
 
     def _get(self, node: int, path: str, timeout_s: float) -> bytes | None:
         """Return a page that a node shows to its own machine only."""
-        command = [sys.executable, "-ISc", GET, path, str(timeout_s)]
+        return self.execute(node, [sys.executable, "-ISc", GET, path, str(timeout_s)])
+
+    def execute(self, node: int, command: list[str]) -> bytes | None:
+        """Return the output of a command in a node's container, or None if it fails."""
         try:
-            code, output = self.container(node).exec_run(command, stderr=False)
+            with self._executing[node]:
+                code, output = self.container(node).exec_run(command, stderr=False)
         except (APIError, requests.RequestException):  # It does not run, or is suspended.
             return None
         return bytes(output) if code == 0 else None
@@ -148,11 +156,7 @@ class ContainerCluster(cluster.Cluster):
     def signal_worker(self, node: int, number: int) -> bool:
         """Send a signal to the worker of a node. Return False if it is not running."""
         command = ["/bin/sh", "-c", SIGNAL_WORKER, str(int(number))]
-        with suppress(APIError):  # The node was killed.
-            return (
-                self.local.is_running(node) and not self.local.container(node).exec_run(command)[0]
-            )
-        return False
+        return self.local.is_running(node) and self.local.execute(node, command) is not None
 
     def take_store(self) -> None:
         """Let each access to the object store fail until `give_store`."""
