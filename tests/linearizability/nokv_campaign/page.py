@@ -81,6 +81,8 @@ def _answers(history: Path) -> Iterator[Answer]:
             record = json.loads(line)
             if "note" in record:
                 continue  # Nobody asked the cluster.
+            if record["process"] <= PROCESSES:
+                continue  # The last checks may wait for the collector, which is no outage.
             at_s = record["time"] / 1e9
             if record["type"] == "invoke":
                 open_[record["process"]] = at_s
