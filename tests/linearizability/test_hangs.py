@@ -1,7 +1,7 @@
 """A campaign that hangs is a violation, which `make proof` does not run again."""
 
 import pytest
-from tests.linearizability.test_nemeses import campaign
+from tests.linearizability.planting import campaign
 from tests.proof.running import Outcome
 from tests.proof.steps import by_verdict
 

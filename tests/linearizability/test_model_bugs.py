@@ -1,7 +1,7 @@
 """The workload `model` names the first wrong answer of each bug that is planted in a real run."""
 
 import pytest
-from tests.linearizability.test_nemeses import campaign
+from tests.linearizability.planting import campaign
 
 from nokv_campaign.runs import Outcome
 from nokv_campaign.workloads.model.calls import CHANGES

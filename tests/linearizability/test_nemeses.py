@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import time
@@ -10,11 +9,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from tests.linearizability.planting import campaign
 
 from nokv_campaign import environments, faked_time, runs
 from nokv_campaign.cluster import ON_CONNECTIONS
 from nokv_campaign.powercut.disk import why_unusable
-from nokv_campaign.runs import Options, Outcome, Verdict
+from nokv_campaign.runs import Options, Outcome
 
 NO_SYNC = """
 from nokv_replication.storage.disk import OsDisk
@@ -34,21 +34,6 @@ if "nokv.server.shard" in " ".join(sys.orig_argv):
 """A node applies a retry as if it were a new command."""
 
 on_fuse = pytest.mark.skipif(bool(why_unusable()), reason=why_unusable())
-
-
-def campaign(
-    folder: Path, bug: str, workload: str, nemesis: str, time_s: int, *more: str
-) -> Verdict:
-    """Run a campaign with a bug in all its processes."""
-    (folder / "sitecustomize.py").write_text(bug)
-    command = [sys.executable, "-m", "nokv_campaign.main", "--dir", str(folder), "run"]
-    command += ["--hosts", "processes", "--shards", "1", "--seed", "1", "--time", str(time_s)]
-    command += ["--workload", workload, "--nemesis", nemesis, *more]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(folder)}, check=False)
-    run = runs.all_runs(folder)[-1]
-    assert {fault.name for fault in run.faults} == set(nemesis.split(","))
-    assert run.verdict is not None
-    return run.verdict
 
 
 @on_fuse

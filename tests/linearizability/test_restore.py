@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.linearizability.restoring import campaign
+from tests.linearizability.planting import restore
 
 from nokv_campaign.runs import Outcome
 
@@ -14,4 +14,4 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 @pytest.mark.long
 def test_the_bucket_alone_is_enough(tmp_path: Path) -> None:
-    assert campaign(tmp_path, "").outcome == Outcome.HELD
+    assert restore(tmp_path, "").outcome == Outcome.HELD

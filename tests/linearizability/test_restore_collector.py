@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.linearizability.restoring import campaign
+from tests.linearizability.planting import restore
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -27,5 +27,5 @@ if "nokv.server.worker" in " ".join(sys.orig_argv):
 
 @pytest.mark.planted("campaign", "collector-does-not-wait")
 def test_a_collector_that_does_not_wait_loses_an_object(tmp_path: Path) -> None:
-    found = campaign(tmp_path, DOES_NOT_WAIT).recovery
+    found = restore(tmp_path, DOES_NOT_WAIT).recovery
     assert any("missing: blocks/" in one.text for one in found)

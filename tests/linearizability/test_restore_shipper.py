@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.linearizability.restoring import campaign
+from tests.linearizability.planting import restore
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -27,5 +27,5 @@ if "nokv.server.worker" in " ".join(sys.orig_argv):
 
 @pytest.mark.planted("campaign", "ships-late")
 def test_a_worker_that_ships_late_loses_old_changes(tmp_path: Path) -> None:
-    (found,) = campaign(tmp_path, SHIPS_LATE).findings
+    (found,) = restore(tmp_path, SHIPS_LATE).findings
     assert found.operations
