@@ -282,12 +282,14 @@ async def _used_objects(fs: AsyncClient) -> set[str]:
 
 
 async def _await_collection(fs: AsyncClient, garbage: set[str] | None = None) -> list[str]:
-    """Return the stored objects when this garbage, or else all, is gone or the time is up."""
+    """Return the stored objects when this garbage, or else all, is gone or stops shrinking."""
     loop = asyncio.get_running_loop()
-    end_s = loop.time() + collector.COLLECT_S
+    fewest, end_s = sys.maxsize, 0.0
     while True:
         stored = await _list_objects(fs)
         left = set(stored) ^ await _used_objects(fs) if garbage is None else garbage & set(stored)
+        if len(left) < fewest:
+            fewest, end_s = len(left), loop.time() + collector.COLLECT_S
         if not left or loop.time() > end_s:
             return stored
         await asyncio.sleep(0.5)
