@@ -38,7 +38,7 @@ KEPT: Final = "kept"
 """This directory is published once, so that its objects grow old."""
 LEASES_S: Final = (2, 30)
 HELD: Final = "all-held"
-"""This snapshot lasts for the whole run, and soon is the only one to need its objects."""
+"""This snapshot lasts for the whole run, and has a file whose object nothing else needs."""
 PAUSE_S: Final = 0.04
 NODE_S: Final = 0.3
 """How long a client waits for a read from a chosen node, which may be cut off."""
@@ -80,7 +80,9 @@ class ModelWorkload(Workload):
         for name in (*DIRECTORIES, KEPT):
             await call(client, "publish", name, client.new_value(), "create")
             await call(client, "snapshot", f"{name}-0", LEASES_S[-1])
+        await call(client, "write", f"{KEPT}/held", "held", "create")
         await call(client, "snapshot", HELD, 10**7)
+        await call(client, "unlink", f"{KEPT}/held")
         await call(client, "die", KEPT, 1)
 
     async def step(self, client: Client) -> None:
