@@ -367,7 +367,7 @@ campaign: test-long
 
 SOAK_MINUTES ?= 60
 
-## make soak         steady work on real processes, of which nothing may grow: SEED=7 SOAK_MINUTES=60
+## make soak         steady work on real processes, which looks for leaks: SEED=7 SOAK_MINUTES=60
 .PHONY: soak
 soak: venv
 	@$(BIN)/python -m tests.soak --seed $(SEED) --minutes $(SOAK_MINUTES) $(ARGS)
