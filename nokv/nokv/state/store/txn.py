@@ -652,6 +652,7 @@ class Txn:
         """Delete a view's record."""
         self.delete_row(Family.VIEW, keys.pack(number))
         self._own_views[number] = None
+        self.shown.clear()  # Snapshots may still name its inodes, and it inherits nothing now.
 
     def enter(self, number: int) -> None:
         """Do nothing, because the current state needs no pin."""
