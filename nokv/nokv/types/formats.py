@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 26
+STATE_FORMAT: Final = 27
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -230,6 +230,21 @@ REVOKED_FORMAT: Final = 25
 
 SECRET_FORMAT: Final = 26
 """From this format on, the admin secret can be replaced."""
+
+LEADS_TO_FORMAT: Final = 27
+"""From this format on, a command can require that a path still leads to an inode."""
+
+CACHED_LOCKS_FORMAT: Final = 27
+"""From this format on, a mount can keep a lock between the locks of its programs."""
+
+CLOSED_FILES_FORMAT: Final = 27
+"""From this format on, a mount can move the inline bytes of several files into one pack."""
+
+OWN_CHANGES_FORMAT: Final = 27
+"""From this format on, the only holder of a directory can change it without a recall."""
+
+MOUNT_CACHES_FORMAT: Final = 27
+"""From this format on, a volume can turn on the caches of its mounts."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
