@@ -22,7 +22,14 @@ READERS: Final = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
 IGNORED_KEYS: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")
 """Prefixes of the keys that Kubernetes adds."""
 
-FLAGS: Final = ("noexec", "uncached", "cache-metadata")
+FLAGS: Final = (
+    "noexec",
+    "uncached",
+    "cache-metadata",
+    "no-cache-metadata",
+    "cache-locks",
+    "no-cache-locks",
+)
 DURATIONS: Final = ("absent-ttl", "wait")
 """These two lists are passed to `nokv mount`. Its other options name files, or use up memory."""
 GENERIC: Final = ("ro", "rw", "noatime", "nodev", "nosuid")

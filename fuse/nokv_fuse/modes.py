@@ -55,7 +55,8 @@ def live_mount(
         cover=cover,
         owner=owner,
         kernel=kernel,
-        delegates=how.cache_metadata,
+        delegates=bool(how.cache_metadata),
+        watches=how.watches,
         touch=touch,
     )
     if top.snapshot is not None:

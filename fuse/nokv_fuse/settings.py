@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from nokv.client.inner import AnyPath
 from nokv.errors import UsageError
 from nokv.types.limits import SUM_BYTES
+from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
 from nokv_fuse.kernel.callers import as_token
 from nokv_fuse.kernel.device import BACKGROUND, WRITE_BYTES
@@ -60,7 +61,7 @@ class Settings(NamedTuple):
     """The address to serve metrics at."""
     binding: str = DIRECT
     """The binding to the kernel, `direct` or `pyfuse3`."""
-    cache_metadata: bool = False
+    cache_metadata: bool | None = False
     """Keep directories in memory, which the cluster recalls before it changes them."""
     write_back: bool = False
     """Answer the changes of a view from memory, and commit them in batches."""
@@ -70,6 +71,27 @@ class Settings(NamedTuple):
     """For a successor: that of the disk cache, if the user gave one."""
     readers: int | None = None
     """The reader processes of a snapshot; None: as many as fit, under load."""
+    cache_locks: bool | None = False
+    """Keep a file locked between the record locks of programs."""
+    watches: bool = True
+    """With `cache_metadata`: watch recalled directories, so that open files follow at once."""
+
+
+LATER_FIELDS: Final = ("readers", "cache_locks", "watches")
+"""Fields that the ledger stores beside the others, because older successors would refuse them."""
+
+
+def with_defaults(how: Settings, volume: VolumeReply) -> Settings:
+    """Return the settings in which the volume has decided each cache that is None.
+
+    Only a mount that was asked to cache metadata watches, because a node has too few watches for
+    a fleet.
+    """
+    return how._replace(
+        cache_metadata=volume.mount_caches if how.cache_metadata is None else how.cache_metadata,
+        cache_locks=volume.mount_caches if how.cache_locks is None else how.cache_locks,
+        watches=bool(how.cache_metadata),
+    )
 
 
 def requests_for(memory_bytes: int, *, read_only: bool) -> int:

@@ -25,6 +25,7 @@ from nokv.types.gc import ForgetPins
 from nokv.types.inline import MoveInline
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.runs import BeginWork, EndWork
@@ -97,6 +98,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     Import: importing.import_files,
     AddSource: importing.add_source,
     SetKmsKey: sessions_maintenance.set_kms_key,
+    SetMountCaches: sessions_maintenance.set_mount_caches,
     SetStreaming: sessions_maintenance.set_streaming,
     SetKeep: sessions_maintenance.set_keep,
     AfterCopy: sessions_maintenance.after_copy,

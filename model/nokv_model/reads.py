@@ -664,4 +664,5 @@ def _volume(state: State) -> r.VolumeReply:
         v.block_bytes,
         state.owner_epochs[-1],
         state.kms_key,
+        state.mount_caches,
     )

@@ -36,6 +36,7 @@ from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import DAMAGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.locks import CancelLock, SetLock, Unlock
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -377,6 +378,8 @@ def change_sources(d: Drawing, s: int) -> c.Op:
     if d._model.state.format >= DAMAGE_FORMAT and d.chance(4):
         lists = ((), (2, 1, 2), (-1,), (*range(DAMAGED_MAX),), (*range(DAMAGED_MAX + 1),))
         return MarkDamaged(d.one(lists), d.one(lists))
+    if d._model.state.format >= SetMountCaches.SINCE and d.chance(8):
+        return SetMountCaches(d.chance(2))
     if d.encrypts and d.chance(4):
         return SetKmsKey(d.one(("", "a", "arn:b/c", "a b", "k" * 2049)), d.chance(2))
     if d.chance(3):

@@ -61,7 +61,7 @@ def test_a_line_with_the_short_type(fstab: Namespace) -> None:
 
 @pytest.mark.mount
 def test_the_option_of_the_metadata_cache(fstab: Namespace) -> None:
-    for options, is_on in (("rw", False), ("cache-metadata", True)):
+    for options, is_on in (("no-cache-metadata", False), ("cache-metadata", True)):
         fstab.shell(f"unset NOKV_CACHE_METADATA; mount $M -o {options}")
         stats = json.loads(fstab.nokv("stats", str(fstab.directory), "--json"))
         assert (stats.get("delegations") is not None) == is_on

@@ -46,6 +46,7 @@ from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.inline import ListInline, MoveInline
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.s3 import Prune
 from nokv.types.sources import (
     AddSource,
@@ -694,6 +695,7 @@ REFUSED: dict[type, Builder] = {
     ),
     AddSource: lambda _: AddSource(_SOURCE),
     SetKmsKey: lambda _: SetKmsKey("key"),
+    SetMountCaches: lambda _: SetMountCaches(is_on=True),
     SetStreaming: lambda _: SetStreaming(is_on=False),
     RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
     SetKeep: lambda _: SetKeep(10**9),

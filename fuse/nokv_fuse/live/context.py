@@ -52,6 +52,7 @@ class Context:
         owner: show everything as owned by this uid and gid, because a user namespace has no others.
         kernel: receives the notifications; None: nothing does.
         delegates: keep directories of the present in memory, under delegations.
+        watches: with `delegates`, watch the directories that others change.
         touch: receives the objects that the ledger has to record.
     """
 
@@ -69,6 +70,7 @@ class Context:
         owner: tuple[int, int] | None = None,
         kernel: Notifications | None = None,
         delegates: bool = False,
+        watches: bool = True,
         touch: Touch = UNRECORDED,
     ) -> None:
         if top.snapshot is not None:
@@ -82,7 +84,8 @@ class Context:
         requests: Requests
         if delegates and top.snapshot is None:
             memory.metadata = DirectoryCache(memory.limit_bytes // 2)
-            requests = DelegatedRequests(fs.core, options, nodes, memory.metadata, self._on_recall)
+            on_recall = self._on_recall if watches else lambda *_: None
+            requests = DelegatedRequests(fs.core, options, nodes, memory.metadata, on_recall)
         else:
             requests = Requests(fs.core, options)
         self.requests = requests

@@ -35,7 +35,14 @@ from nokv_fuse.process.startup_checks import avoid, need_format, need_visible_st
 from nokv_fuse.process.succession import Succession
 from nokv_fuse.readers.limits import automatic_count
 from nokv_fuse.readers.pool import Pool
-from nokv_fuse.settings import DIRECT, Settings, requests_for, with_token
+from nokv_fuse.settings import (
+    DIRECT,
+    LATER_FIELDS,
+    Settings,
+    requests_for,
+    with_defaults,
+    with_token,
+)
 from nokv_fuse.snapshot.access import is_open_to_all, watch_access
 from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
 from nokv_fuse.snapshot.lease import leased
@@ -80,6 +87,7 @@ async def run(
             read_only = how.read_only or bool(how.snapshot)
             if not read_only:
                 await need_format(fs.core)
+            how = with_defaults(how, await fs.core.read_volume())
             await fs.core.object_store()  # or programs would lose what they overwrite
             if how.snapshot:
                 top = await find_in_snapshot(fs, how.snapshot, how.subdir)
@@ -126,11 +134,11 @@ def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -
     """Return the settings that `take_over` needs."""
     disk = core.storage.disk
     fields = how._replace(subdir=os.fsdecode(how.subdir))._asdict()
-    del fields["readers"]  # a successor of 0.3.0 refuses unknown fields there
+    later = {name: fields.pop(name) for name in LATER_FIELDS}
     return json.dumps(
         {
             "how": fields,
-            "readers": how.readers,
+            **later,
             "directory": device.directory,
             "device": device.made.device,
             "agreed": device.agreed,

@@ -26,7 +26,7 @@ from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.serve import answer, metrics_server, serve_when_possible
 from nokv_fuse.process.signals import BUSY_POLL_S, Stopper
 from nokv_fuse.process.succession import Succession
-from nokv_fuse.settings import Settings, limits_of, raise_file_limit
+from nokv_fuse.settings import LATER_FIELDS, Settings, limits_of, raise_file_limit
 from nokv_fuse.snapshot.lease import keep_renewing
 from nokv_fuse.values import FAILURES, ROOT_NODE
 
@@ -44,7 +44,8 @@ async def take_over(channel: KeeperChannel, ledger: Ledger, connection: int, err
     """
     tables, is_reload = ledger.read(), errors >= 0
     start = json.loads(tables.start.settings)
-    how, directory = Settings(**start["how"], readers=start.get("readers")), start["directory"]
+    later = {name: start[name] for name in LATER_FIELDS if name in start}
+    how, directory = Settings(**start["how"], **later), start["directory"]
     made, agreed = Made(connection, start["device"]), Agreed(*start["agreed"])
     stopper = Stopper(directory, made.device, None, channel)
     succession = Succession(channel, ledger, tables.start.settings, stopper)

@@ -277,6 +277,7 @@ class State:
     appeared: dict[Key, int] = field(default_factory=dict)
     """The version at which a view first had an inode with this number."""
 
+    mount_caches: bool = False
     kms_key: str | None = None
     damaged: tuple[int, ...] = ()
     sources: dict[int, Source] = field(default_factory=dict)

@@ -19,6 +19,7 @@ from nokv.types.encryption import SetKmsKey
 from nokv.types.events import EventKind
 from nokv.types.gc import ForgetPins
 from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, SessionOpened
 from nokv.types.shards import SHARD_BITS, SHARDS_MAX
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
@@ -169,6 +170,15 @@ def after_copy(_step: Step, op: AfterCopy) -> Done:
 
 def forget_pins(_step: Step, _op: ForgetPins) -> Done:
     """Forget deleted pins, which no client sees."""
+    return Done()
+
+
+def set_mount_caches(step: Step, op: SetMountCaches) -> Done:
+    """Set whether mounts without options use their caches."""
+    if step.forest.shard:
+        message = "not shard 0"
+        raise InvalidArgument(message)
+    step.state.mount_caches = op.is_on
     return Done()
 
 

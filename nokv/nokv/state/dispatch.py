@@ -15,6 +15,7 @@ from nokv.state.ops import (
     certificates,
     encryption,
     maintenance,
+    mount_caches,
     prune,
     session,
     set_lock,
@@ -63,6 +64,7 @@ from nokv.types.commands import (
 from nokv.types.copies import Copy
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.results import ResultValue
 from nokv.types.s3 import Prune
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
@@ -83,6 +85,7 @@ SESSIONLESS: tuple[type, ...] = (
     Delegate,
     ContinueToken,
     SetKmsKey,
+    SetMountCaches,
     RevokeCertificate,
     BeginSecretChange,
     FinishSecretChange,
@@ -151,6 +154,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **scope.HANDLERS,
     **import_objects.HANDLERS,
     **encryption.HANDLERS,
+    **mount_caches.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {

@@ -30,6 +30,7 @@ from nokv.types.gc import ForgetPins
 from nokv.types.inline import MoveInline
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.runs import BeginWork, EndWork
 from nokv.types.s3 import Prune
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
@@ -819,6 +820,7 @@ Op = (
     | AddSource
     | RemoveSource
     | SetKmsKey
+    | SetMountCaches
     | SetSchedule
     | RemoveSchedule
     | RunSchedule
@@ -878,6 +880,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     AddSource,
     RemoveSource,
     SetKmsKey,
+    SetMountCaches,
     SetStreaming,
     SetKeep,
     Repack,

@@ -609,6 +609,8 @@ class VolumeReply(Lenient, frozen=True, tag=14):
     owner_epoch: int = 0
     kms_key: str | None = None
     """The key with which the store encrypts; empty if it was removed, None if it was never set."""
+    mount_caches: bool = False
+    """Whether mounts without options cache metadata, locks and contents."""
 
 
 class BackupRow(Lenient, frozen=True):

@@ -46,6 +46,7 @@ from nokv.types.commands import (
 )
 from nokv.types.delegations import EndRecalls
 from nokv.types.formats import STATE_FORMAT
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
 from nokv.types.results import Result
 from nokv.types.streams import Switch
@@ -238,6 +239,8 @@ class Cluster:
         await claim_volume(self.store.inner, VOLUME)
         self.internal(InitVolume(self.volume, 7))
         self.internal(RaiseFormat(state_format))
+        if state_format >= SetMountCaches.SINCE:
+            self.internal(SetMountCaches(is_on=True))
         _, volume = self.machine.read(ROOT, GetVolume())
         assert isinstance(volume, VolumeReply)
         self.volume_reply = volume

@@ -28,6 +28,7 @@ from nokv.types import (
     locks,
     logs,
     merges,
+    mount_caches,
     reads,
     results,
     runs,
@@ -63,7 +64,7 @@ MODULES = (
         delegations,
         write_back,
     ),
-    *(damage, inline, certificates, clients, admin_secrets, keyring),
+    *(damage, inline, certificates, clients, admin_secrets, keyring, mount_caches),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

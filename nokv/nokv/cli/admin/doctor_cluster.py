@@ -16,6 +16,7 @@ from nokv.cli.connection import guard_exported_secret
 from nokv.cli.namespace.retention import retaining
 from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
+from nokv.types.formats import MOUNT_CACHES_FORMAT
 from nokv.types.reads import (
     BackupRow,
     BackupsReply,
@@ -272,6 +273,9 @@ async def _round_trips(
             took_ms = (time.perf_counter() - started_s) * 1e3
             on_finding(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
             on_finding(await _volume_store(fs.volume))
+            if fs.core.router.format >= MOUNT_CACHES_FORMAT and not fs.volume.mount_caches:
+                text = "off; if no machine's clock stops, speed up mounts: nokv volume caches on"
+                on_finding(Finding("ok", "caches", text))
             origin = await fs.core.read(GetOrigin(), OriginReply)
             if not origin.adopted:
                 advice = "if its original is permanently gone: nokv volume adopt"

@@ -1,4 +1,4 @@
-"""`nokv volume`: show or encrypt the volume of a cluster, and adopt a restored one."""
+"""`nokv volume`: show the volume of a cluster, change its settings, and adopt a restored one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_cluster, add_flag
 from nokv.cli.connection import add_gone, add_node, own_cluster, set_for_operators, with_client
-from nokv.errors import UsageError
+from nokv.errors import NotSupported, UsageError
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.reads import GetOrigin, OriginReply
 
 if TYPE_CHECKING:
@@ -30,6 +31,14 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     )
     add_flag(encrypt, "--default", "name no key, so that the bucket's default encryption applies")
     set_for_operators(encrypt, _encrypt)
+    caches = add_action(
+        actions,
+        "caches",
+        "set whether mounts without options cache metadata, locks and contents; the clocks of"
+        " their machines must then run at the same speed, and never stop",
+    )
+    caches.add_argument("state", choices=("on", "off"), metavar="on|off", help="for later mounts")
+    set_for_operators(caches, _set_caches)
     adopt = add_action(
         actions,
         "adopt",
@@ -71,6 +80,7 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
             "prefix": volume.prefix,
             "region": volume.region,
             "kms_key": volume.kms_key or "",
+            "mount_caches": volume.mount_caches,
             "owner_epoch": volume.owner_epoch,
             "restored": origin.restored,
             "adopted": origin.adopted,
@@ -89,6 +99,14 @@ async def _encrypt(fs: AsyncClient, options: argparse.Namespace) -> int:
     await set_kms_key(fs.core, options.key)
     how = f"the key {options.key}" if options.key else "the bucket's default encryption"
     print(f"new objects get {how}; existing ones remain as they are")
+    return 0
+
+
+async def _set_caches(fs: AsyncClient, options: argparse.Namespace) -> int:
+    if not await fs.core.speaks(SetMountCaches.SINCE):
+        raise NotSupported("this cluster is too old for that setting", hint="upgrade all nodes")
+    await fs.core.propose(SetMountCaches(options.state == "on"), (), fs.core.config.deadline_s)
+    print(f"caches are {options.state} for new mounts; running ones remain as they are")
     return 0
 
 

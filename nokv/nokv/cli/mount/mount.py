@@ -48,6 +48,7 @@ HELD_S: Final = 2.0
 WAIT_S: Final = 300.0
 MEMORY_BYTES: Final = 256 << 20
 CACHE_METADATA_ENV: Final = "NOKV_CACHE_METADATA"
+CACHE_LOCKS_ENV: Final = "NOKV_CACHE_LOCKS"
 
 MEMORY_BYTES_MIN: Final = 16 << 20
 FOREVER_S: Final = 999_999.0
@@ -90,7 +91,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         " which part has a fault",
     )
     add_cache_options(parser)
-    add_metadata_cache(parser)
+    add_cache_switches(parser)
     add_flag(parser, "--daemon", "return when the mount is ready, and continue in the background")
     _add_environment(parser, "AWS_ACCESS_KEY_ID")
     add_flag(parser, "--force", "with --write-back: clear the mark of an incomplete workspace")
@@ -177,29 +178,40 @@ def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
     )
 
 
-def add_metadata_cache(parser: argparse._ActionsContainer) -> None:
-    """Add the option that turns delegations on."""
-    add_flag(
-        parser, "--cache-metadata",
-        "keep names, attributes and maps of files in memory until another machine changes them;"
-        f" needs clocks that run at the same speed (default: on if {CACHE_METADATA_ENV}=1)",
-    )  # fmt: skip
+def add_cache_switches(parser: argparse._ActionsContainer) -> None:
+    """Add the options that outrank the volume's setting for metadata and locks."""
+    parser.add_argument(
+        "--cache-metadata",
+        action=argparse.BooleanOptionalAction,
+        help="keep names, attributes and maps of files in memory until another machine changes"
+        f" them; needs clocks that run at the same speed (default: {CACHE_METADATA_ENV}, or else"
+        " the volume's setting)",
+    )
+    parser.add_argument(
+        "--cache-locks",
+        action=argparse.BooleanOptionalAction,
+        help="keep a file locked between transactions until another machine asks for it"
+        f" (default: {CACHE_LOCKS_ENV}, or else the volume's setting)",
+    )
 
 
-def caches_metadata(options: argparse.Namespace) -> bool:
-    """Return whether the option or its variable turns delegations on."""
-    return is_on(CACHE_METADATA_ENV) or bool(options.cache_metadata)
+def read_cache_switches(options: argparse.Namespace) -> None:
+    """Let the variables decide what these options leave open."""
+    if options.cache_metadata is None:
+        options.cache_metadata = is_on(CACHE_METADATA_ENV)
+    if options.cache_locks is None:
+        options.cache_locks = is_on(CACHE_LOCKS_ENV)
 
 
-def is_on(variable: str) -> bool:
-    """Return whether an environment variable is on. Raise ConfigError for an unknown word."""
+def is_on(variable: str) -> bool | None:
+    """Return whether an environment variable is on; None if it is empty. May raise ConfigError."""
     value = os.environ.get(variable, "").strip().lower()
     if value in {"1", "true", "yes", "on"}:
         return True
     if value not in {"", "0", "false", "no", "off"}:
         message = f"{variable}={value} is neither on nor off"
         raise ConfigError(message, hint="write 1 or 0")
-    return False
+    return False if value else None
 
 
 def check_memory(n_bytes: int) -> None:
@@ -259,6 +271,7 @@ def _mount(options: argparse.Namespace) -> int:
         check_absent_names(os.uname().release)
     if options.environment is not None:
         _read_environment(options.environment)
+    read_cache_switches(options)
     check()
     directory = _free(options.directory)
     options.own_token = _keep_token(directory)
@@ -300,7 +313,8 @@ def _mount(options: argparse.Namespace) -> int:
         noexec=options.noexec,
         metrics=options.metrics,
         binding=options.binding,
-        cache_metadata=caches_metadata(options) and not options.uncached,
+        cache_metadata=not options.uncached and options.cache_metadata,
+        cache_locks=not options.uncached and options.cache_locks,
         write_back=options.write_back,
         force=options.force,
         cluster=cluster,

@@ -16,7 +16,7 @@ from nokv.cli.connection import (
     with_client,
 )
 from nokv.cli.mount.mount import (
-    add_metadata_cache,
+    add_cache_switches,
 )
 from nokv.cli.mount.run_command import WRITE_BACK_ENV, begin
 from nokv.cli.mount.run_decisions import (
@@ -86,7 +86,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         f" is incomplete (default: on if {WRITE_BACK_ENV}=1)",
     )  # fmt: skip
     add_cache_options(running)
-    add_metadata_cache(running)
+    add_cache_switches(running)
     add_sandbox(
         parser.add_argument_group("confine it; repeat the grants with --resume and --shell")
     )

@@ -23,8 +23,8 @@ from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.mount import run_sandbox
 from nokv.cli.mount.mount import (
     WAIT_S,
-    caches_metadata,
     is_on,
+    read_cache_switches,
 )
 from nokv.cli.mount.run_decisions import (
     incomplete_text,
@@ -97,7 +97,7 @@ def begin(options: argparse.Namespace) -> int:
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
         raise ConfigError(message, hint=install_hint("mount")) from None
-    options.cache_metadata = caches_metadata(options)
+    read_cache_switches(options)
     options.wants_write_back = is_on(WRITE_BACK_ENV) or options.write_back
     here: mount_paths.Place | None = options.here
     copies_here = not options.original and not options.resume
@@ -345,7 +345,7 @@ async def _serve(
     from nokv_fuse.kernel.device import Device
     from nokv_fuse.live.mount_root import Cover, find_top
     from nokv_fuse.process.serve import answer
-    from nokv_fuse.settings import Settings, with_token
+    from nokv_fuse.settings import Settings, with_defaults, with_token
 
     requests = Requests(mount.core, Options(WAIT_S))
     cover, copy = None, components(run.copy)
@@ -357,7 +357,13 @@ async def _serve(
             attr = await fs.lstat(run.path)
             original = At(attr.view, attr.inode)
         cover = Cover(below, original, copy)
-    how = Settings(WAIT_S, cache_metadata=options.cache_metadata, write_back=options.write_back)
+    how = Settings(
+        WAIT_S,
+        cache_metadata=options.cache_metadata,
+        cache_locks=options.cache_locks,
+        write_back=options.write_back,
+    )
+    how = with_defaults(how, await mount.core.read_volume())
     device = Device("", place.directory, kernel_checks=program.kernel_checks, made=program.mount)
     answering = asyncio.create_task(
         answer(

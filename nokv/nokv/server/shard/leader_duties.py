@@ -34,6 +34,7 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
+from nokv.types.mount_caches import SetMountCaches
 from nokv.types.results import Reaped, Result
 from nokv.types.schedules import RunSchedule
 from nokv.types.streams import SetStreaming
@@ -86,12 +87,14 @@ class LeaderDuties:
         disks_full: Callable[[], bool] = lambda: False,
         disks_low: Callable[[], bool] = lambda: False,
         is_new: bool = False,
+        has_worker: bool = True,
         kms_key: str = "",
     ) -> None:
         self._kms_key = kms_key
         """The key of `nokv init`, which the first state format cannot hold."""
         self._is_new = is_new
-        """Whether the volume was created with continuous backup as the default."""
+        """Whether this is shard 0 of an initial member, which turns on a new volume's defaults."""
+        self._has_worker = has_worker
         self._machine = machine
         self._ages = ages
         self._propose_bytes = propose
@@ -136,8 +139,7 @@ class LeaderDuties:
         self._refilled_ns = 0
         self._seen_version = self._seen_steps = 0
         """Values at the last tick."""
-        self.reaps_total = 0
-        self.reaped_total = 0
+        self.reaps_total = self.reaped_total = 0
         self.marks_total = 0
         self.flatten_steps_total = 0
         self.snapshots_expired_total = 0
@@ -233,8 +235,15 @@ class LeaderDuties:
                 # In the same entry: clients that see the new format find the directory.
                 self._reserve_names(common)
                 self._record_kms_key(common)
-                if self._is_new and in_force < SetStreaming.SINCE <= common:
-                    self._propose("stream", SetStreaming(is_on=True, if_unset=True))
+                if self._is_new:
+                    self._turn_on_defaults(in_force, common)
+
+    def _turn_on_defaults(self, old_format: int, new_format: int) -> None:
+        if self._has_worker and old_format < SetStreaming.SINCE <= new_format:
+            self._propose("stream", SetStreaming(is_on=True, if_unset=True))
+        is_first_start = old_format == FIRST_STATE_FORMAT and self._machine.origin() is None
+        if is_first_start and new_format >= SetMountCaches.SINCE:
+            self._propose("caches", SetMountCaches(is_on=True))
 
     def _reserve_names(self, state_format: int) -> None:
         """Create the reserved directory if it is missing, once after each election."""

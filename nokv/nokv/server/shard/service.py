@@ -303,7 +303,7 @@ class Service:
             node_of(self._identity.node),
             self.leader_address(),
             tuple(NodeAddress(n, a) for n, a in self._membership.addresses().items()),
-            self._port.volume and self._with_key(self._port.volume),
+            self._port.volume and self._with_settings(self._port.volume),
             self._machine.format,
             self.is_sharded,
         )
@@ -633,7 +633,7 @@ class Service:
         else:
             read = query.read
             if type(value) is VolumeReply:
-                value = self._with_key(value)
+                value = self._with_settings(value)
             if (sealer := call.connection.sealer) is not None:
                 value = with_tickets(sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
@@ -641,12 +641,14 @@ class Service:
             else:
                 call.answer(QueryReply(version, value))
 
-    def _with_key(self, volume: VolumeReply) -> VolumeReply:
-        """Add the present KMS key. The key of `nokv init` applies until the state has one."""
+    def _with_settings(self, volume: VolumeReply) -> VolumeReply:
+        """Add the present settings. The KMS key of `nokv init` applies until the state has one."""
         key = self._machine.kms_key()
         if key is None:
             key = self._identity.cluster.kms_key or None
-        return msgspec.structs.replace(volume, kms_key=key)
+        return msgspec.structs.replace(
+            volume, kms_key=key, mount_caches=self._machine.mount_caches()
+        )
 
     def _open_watch(self, call: Call, body: OpenWatch) -> None:
         """Open a watch. The current state contains everything acknowledged before the request."""

@@ -329,7 +329,8 @@ class Shard:
             common_format=self.membership.common_format,
             disks_full=lambda: self.space.exhausted,
             disks_low=lambda: self.space.low,
-            is_new=self.config.worker.enabled and (self.home / NEW_VOLUME_FILE).exists(),
+            is_new=(self.home / NEW_VOLUME_FILE).exists(),
+            has_worker=self.config.worker.enabled,
             kms_key="" if self.number else self.identity.cluster.kms_key or "",
         )
         self.ages = ages

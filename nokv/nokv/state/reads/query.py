@@ -35,6 +35,7 @@ from nokv.state.ops.contents.mark_damaged import list_damaged
 from nokv.state.ops.delegations.read_delegations import get_delegation
 from nokv.state.ops.delegations.write_back import get_write_back
 from nokv.state.ops.encryption import decode_kms_key
+from nokv.state.ops.mount_caches import CACHES_ON
 from nokv.state.ops.names.replace_directory import replaced_at
 from nokv.state.ops.views import schedules, scope
 from nokv.state.ops.views.runs import get_work
@@ -400,6 +401,7 @@ def _get_volume(txn: Txn, _caller: Caller, _request: GetVolume) -> VolumeReply:
         v.block_bytes,
         txn.counters.owner_epoch,
         decode_kms_key(txn.present.get(Family.META, keys.KMS_KEY)),
+        txn.present.get(Family.META, keys.MOUNT_CACHES) == CACHES_ON,
     )
 
 

@@ -336,6 +336,22 @@ def test_a_new_volume_has_the_reserved_directory_at_once() -> None:
     assert leader.ops(ReserveNames) == [ReserveNames()]
 
 
+@pytest.mark.parametrize(
+    ("is_new", "first", "is_on"),
+    [(True, STATE_FORMAT, True), (False, STATE_FORMAT, False), (True, 25, False)],
+)
+def test_only_a_new_volume_turns_on_the_caches_of_mounts(is_new, first, is_on) -> None:
+    leader = Leader(initialise=False)
+    leader.duties._is_new = is_new
+    leader.duties.start_leading()
+    for leader.common_format in (first, STATE_FORMAT):
+        leader.shard.held = []
+        leader.tick()
+        leader.shard.release()
+    assert leader.shard.machine.format == STATE_FORMAT
+    assert leader.shard.machine.mount_caches() == is_on
+
+
 def test_the_kms_key_is_recorded_together_with_the_format() -> None:
     leader = Leader(initialise=False, kms_key="key")
     leader.duties.start_leading()
