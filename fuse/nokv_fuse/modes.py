@@ -57,6 +57,7 @@ def live_mount(
         kernel=kernel,
         delegates=bool(how.cache_metadata),
         watches=how.watches,
+        caches_locks=bool(how.cache_locks),
         touch=touch,
     )
     if top.snapshot is not None:

@@ -141,6 +141,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     t.ExpireTrash: trash.expire,
     k.SetLock: locking.set_lock,
     k.Unlock: locking.unlock,
+    k.CacheLock: locking.cache_lock,
+    k.ReturnLock: locking.return_lock,
     k.CancelLock: locking.cancel_lock,
     s.AddShard: place_on_shard.add_shard,
     s.RemoveShard: place_on_shard.remove_shard,

@@ -80,6 +80,8 @@ class NokvError(OSError):
     """The predicate that does not hold, from 0 on."""
     shard: int | None = None
     """The shard that did not answer, unless that is shard 0."""
+    cached_locks: tuple[tuple[int, int, int], ...] = ()
+    """For the leader: view, inode and session of the cached locks that the request has met."""
     may_pass = False
     """The cause may end without a correction, such as a disk that is not mounted yet."""
 
@@ -539,6 +541,12 @@ class Delegated(NokvError):
 
     code, errno_value = 72, errno.EBUSY
     refused = True
+
+
+class LockCached(NokvError):
+    """A mount must first return its cached lock. The SDK never raises this, but asks again."""
+
+    code, errno_value = 74, errno.EBUSY
 
 
 class DryRunPassed(NokvError):

@@ -35,7 +35,7 @@ from nokv.types.damage import DAMAGED_MAX, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import DAMAGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
-from nokv.types.locks import CancelLock, SetLock, Unlock
+from nokv.types.locks import CacheLock, CancelLock, HeldRange, ReturnLock, SetLock, Unlock
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.shards import (
     AddShard,
@@ -188,6 +188,24 @@ def unlock(d: Drawing, _s: int) -> Unlock:
     start, length = (0, 0) if kind == 1 else (d.number(0, 4), d.number(0, 4))
     view, inode, _ = d.lock()
     return Unlock(view, inode, kind, d.number(0, 2), start, length)
+
+
+def cache_lock(d: Drawing, s: int) -> CacheLock | SetLock:
+    if d._model.state.format < CacheLock.SINCE:
+        return set_lock(d, s)
+    at = d.at(s, kind=regular if not d.chance(6) else anything)
+    return CacheLock(at, d.often((0,), (1, -1)), d.chance(2), d.chance(4), d.chance(2), d.chance(8))
+
+
+def return_lock(d: Drawing, s: int) -> ReturnLock | Unlock:
+    if d._model.state.format < ReturnLock.SINCE:
+        return unlock(d, s)
+    view, inode, _ = d.lock()
+    held = tuple(
+        HeldRange(d.number(0, 2), d.chance(3), d.number(0, 4), d.number(0, 4))
+        for _ in range(d.number(0, 2))
+    )
+    return ReturnLock(view, inode, d.often((0,), (1, -1)), held)
 
 
 def cancel_lock(d: Drawing, _s: int) -> CancelLock:

@@ -16,8 +16,8 @@ from tests.machine.rules import Outcomes, rule
 from tests.machine.world import ROOT, tried
 
 from nokv.types import commands as c
-from nokv.types.formats import CHOWN_FORMAT, WORK_FORMAT
-from nokv.types.locks import LockKind, SetLock
+from nokv.types.formats import CACHED_LOCKS_FORMAT, CHOWN_FORMAT, WORK_FORMAT
+from nokv.types.locks import CacheLock, LockKind, SetLock
 from nokv.types.logs import RecordKind
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.results import Made
@@ -158,7 +158,10 @@ class MergeMachine(CarefulMachine):
         self._work(draw, source)
         if draw.chance(3):
             locked = self._below(draw, self.world.model, target).at()
-            self.act(SetLock(locked, LockKind.FLOCK, 1, write=False))
+            if self.world.model.state.format >= CACHED_LOCKS_FORMAT and draw.chance(3):
+                self.act(CacheLock(locked, 0, write=False))
+            else:
+                self.act(SetLock(locked, LockKind.FLOCK, 1, write=False))
         self._snapshot("source", source, caller)
         self._snapshot("seen", target, caller)
         state = self.world.model.state

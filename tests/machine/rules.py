@@ -354,6 +354,8 @@ class NamespaceMachine:
     set_list = _command(building.set_list)
     set_lock = _command(building.set_lock)
     unlock = _command(building.unlock)
+    cache_lock = _command(building.cache_lock)
+    return_lock = _command(building.return_lock)
     cancel_lock = _command(building.cancel_lock)
     publish_create = _command(building.publish_create)
     publish_replace = _command(building.publish_replace)

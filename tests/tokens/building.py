@@ -393,6 +393,13 @@ def _lock_wait(d: Draw) -> locks.LockWait:
     return locks.LockWait(node.view, node.inode, 2, ticket)
 
 
+def _return_lock(d: Draw) -> locks.ReturnLock:
+    node = d.node(is_file)
+    if not d.is_hostile:
+        d.do(locks.CacheLock(node.handle, 1, write=False))
+    return locks.ReturnLock(node.view, node.inode, 1, (locks.HeldRange(2, d.chance(4)),))
+
+
 def _cancel_lock(d: Draw) -> locks.CancelLock:
     wait = _lock_wait(d)
     return locks.CancelLock(wait.view, wait.inode, 0, wait.ticket)
@@ -589,6 +596,8 @@ ALLOWED: dict[type, Builder] = {
     locks.SetLock: _set_lock,
     locks.Unlock: lambda d: locks.Unlock(*d.node(is_file)[:2], 0, 1),
     locks.CancelLock: _cancel_lock,
+    locks.CacheLock: lambda d: locks.CacheLock(d.address(is_file, is_source=True), 1, d.chance(2)),
+    locks.ReturnLock: _return_lock,
     delegations.Delegate: lambda d: delegations.Delegate(*d.node(is_directory)[:2], 77),
     c.DelegateWrites: lambda d: c.DelegateWrites(d.address(is_view), 8, d.chance(2)),
     c.Replay: _replay,

@@ -18,7 +18,7 @@ from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.events import places
 from nokv.types.limits import TOKEN_SESSION_TTL_NS_MAX
-from nokv.types.locks import CancelLock, LockKind, SetLock, Unlock
+from nokv.types.locks import CacheLock, CancelLock, LockKind, ReturnLock, SetLock, Unlock
 from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX
 from nokv.types.reads import Event, EventsReply
 from nokv.types.views import Accept, Rollback
@@ -261,11 +261,13 @@ class Writes:
         if key.startswith(keys.LOCK_INDEX):
             return True
         view = keys.lock_parts(key)[0]
+        if isinstance(self.op, CacheLock):
+            return view in (self.rights.written if self.op.write else self.rights.read)
         if isinstance(self.op, SetLock):
             is_write = self.op.write and self.op.kind == LockKind.RECORD
             return view in (self.rights.written if is_write else self.rights.read)
         return view in self.rights.read or isinstance(
-            self.op, Unlock | CancelLock | c.ExpireSession
+            self.op, Unlock | CancelLock | ReturnLock | c.ExpireSession
         )
 
     def _events(self, _key: bytes, _old: bytes | None, new: bytes | None) -> bool:

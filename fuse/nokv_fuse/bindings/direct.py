@@ -39,6 +39,9 @@ from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.protocol import RESENT, Opcode
 from nokv_fuse.values import ROOT_NODE, TREE_BITS, Reported, Who
 
+LOCKING: Final = frozenset({Opcode.GETLK, Opcode.SETLK, Opcode.SETLKW})
+"""The requests that can wait for a lock. All do so for the cached lock of a stalled mount."""
+
 KILLED_POLL_S: Final = 0.2
 """How often an interrupted request checks whether its caller was killed."""
 UNSEEN_S: Final = 5.0
@@ -372,7 +375,7 @@ class Binding:
         Only a wait for a lock ends with any signal, as fcntl(2) and flock(2) promise.
         """
         header, task = self._running[unique]
-        waits = header.opcode == Opcode.SETLKW
+        waits = header.opcode in LOCKING
         if waits:
             self._fs.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)  # it ends meanwhile, unless the cluster is silent
@@ -393,7 +396,7 @@ class Binding:
         if self.readers:
             self.readers.suspend()
         for unique, (header, task) in self._running.items():
-            if header.opcode == Opcode.SETLKW:
+            if header.opcode in LOCKING:
                 self._suspended.add(unique)
                 self._fs.interrupt(task)
         return not (self._running or self._withdrawals)

@@ -14,11 +14,13 @@ import asyncio
 import errno
 from collections.abc import Awaitable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from nokv.client.inner import Session, expect
+from nokv.client.inner import Session, after_recall, expect
 from nokv.errors import LockHeld, SessionExpired, Stale
 from nokv.types.commands import Op
+from nokv.types.formats import CACHED_LOCKS_FORMAT
 from nokv.types.limits import LOCK_OFFSET_END
 from nokv.types.locks import (
     CancelLock,
@@ -33,6 +35,7 @@ from nokv.types.locks import (
 from nokv.types.results import Result
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
+from nokv_fuse.files.cached_locks import CachedLocks
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.memory import Memory
@@ -49,9 +52,10 @@ returns there before the kernel sends the RELEASE that ends it."""
 
 
 class Locking:
-    """Sets and releases the locks of a mount."""
+    """Sets and releases the locks of a mount. With `caches`, it keeps those of busy files."""
 
-    def __init__(self, requests: Requests, memory: Memory) -> None:
+    def __init__(self, requests: Requests, memory: Memory, *, caches: bool) -> None:
+        self.cached: Final = CachedLocks(requests, is_on=caches)
         self._requests = requests
         self._memory = memory
         self._waiting: dict[asyncio.Task[Any] | None, asyncio.Future[Any]] = {}
@@ -80,12 +84,16 @@ class Locking:
         """
         if not lock.write and file.locks.owns(lock, write=True):
             await file.publish_mapped()  # others may read from now on
-        alone = file.locks.guarded or (alone and not file.locks.held)
-        try:
-            if alone or file.contents.unnamed:
-                await self._lock_here(handle, file, lock, wait=wait, alone=alone)
+
+        async def attempt() -> None:
+            is_alone = file.locks.guarded or (alone and not file.locks.held)
+            if is_alone or file.contents.unnamed:
+                await self._lock_here(handle, file, lock, wait=wait, alone=is_alone)
             else:
                 await self._lock_after_close(handle, file, lock, wait=wait)
+
+        try:
+            await after_recall(attempt, self._pause)
         except Stale:  # the file has lost its last name
             await file.publish()
             file.lose_name()
@@ -135,7 +143,14 @@ class Locking:
         return await self._lock_in_cluster(handle, file, lock, wait=wait)
 
     async def _lock_in_cluster(self, handle: Handle, file: File, lock: Lock, *, wait: bool) -> None:
+        if self.cached.is_on and lock.kind == LockKind.RECORD:
+            if await self._lock_cached(handle, file, lock, wait=wait):
+                return
+            for other in list(self.cached.files) if wait else ():
+                if other.locks.owns(Lock(lock.kind, lock.owner)):
+                    await self.cached.end(other)  # or the cluster could miss a deadlock
         async with file.locking:
+            await self.cached.give_back(file)
             session, answer = await self._request(file, lock, wait=wait)
             if answer.granted:
                 await self._granted(handle, file, lock, session)
@@ -144,6 +159,24 @@ class Locking:
         if not answer.granted:
             await self._wait(session, lock, answer)
             await self._granted(handle, file, lock, session)
+
+    async def _lock_cached(self, handle: Handle, file: File, lock: Lock, *, wait: bool) -> bool:
+        """Set a lock under a cached one. Return False if the cluster has to decide."""
+        if not file.locks.held:
+            await file.publish()  # what was written without a lock
+        async with file.locking:
+            await self.cached.ask(file, lock)
+            session = await self.cached.use(file, lock)
+            if session is None:
+                return False
+            file.check_locks()
+            if file.locks.conflict(lock) is not None:
+                if wait:
+                    return False
+                raise LockHeld
+            file.locks.grant(lock, handle.number)
+            file.lock_session = session
+            return True
 
     async def _granted(self, handle: Handle, file: File, lock: Lock, session: Session) -> None:
         file.check_locks()
@@ -180,6 +213,7 @@ class Locking:
         op = SetLock(
             *(at, lock.kind, lock.owner, lock.write),
             *(lock.start, lock.length, wait, lock.pid),
+            polls=core.router.format >= CACHED_LOCKS_FORMAT,
         )
 
         def undo(result: Result) -> Op:
@@ -210,6 +244,9 @@ class Locking:
             if not granted:
                 raise Stale
 
+    async def _pause(self, pause_s: float) -> None:
+        await self._interruptible(asyncio.sleep(pause_s))
+
     async def _interruptible(self, work: Awaitable[T]) -> T:
         """Return the result of `work`. Raises InterruptedError after `interrupt`."""
         task, waiting = asyncio.current_task(), asyncio.ensure_future(work)
@@ -236,7 +273,9 @@ class Locking:
             exclusive = locks.owns(lock, write=True)
             error = await (file.publish_mapped() if exclusive else file.publish())
         async with file.locking:
-            if not locks.guarded:
+            if session := await self.cached.use(file, lock._replace(write=False)):
+                await session.stream.abandoned_settled()  # as before `Unlock`: see `Core.undo`
+            elif not locks.guarded:
                 await self._release(file, lock)
             elif locks.is_last(lock):
                 error = await file.publish_mapped()
@@ -258,17 +297,26 @@ class Locking:
 
     async def test(self, file: File, lock: Lock, *, alone: bool) -> Lock | None:
         """Return a lock that conflicts with another one, or None."""
+        return await after_recall(partial(self._test, file, lock, alone=alone), self._pause)
+
+    async def _test(self, file: File, lock: Lock, *, alone: bool) -> Lock | None:
+        if file in self.cached.files:
+            async with file.locking:
+                if (own := file.locks.conflict(lock)) or self.cached.covers(file, lock):
+                    return own
         if file.locks.guarded or file.contents.unnamed:
             return file.locks.conflict(lock)
         asked = GUARD if alone else lock
         session = await self._requests.session(file.at)
+        core = await self._requests.home(file.at)
         request = TestLock(
             *(file.at, session.id, asked.kind, asked.owner, asked.write),
             *(asked.start, asked.length),
+            polls=core.router.format >= CACHED_LOCKS_FORMAT,
         )
         found = await self._requests.read(request, LockConflict)
         if not found.held:
-            return None
+            return file.locks.conflict(lock)  # a cached lock may have replaced it meanwhile
         if alone:
             return lock._replace(write=True, pid=0)
         end = found.start + found.length if found.length else LOCK_OFFSET_END

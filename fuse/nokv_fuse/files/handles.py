@@ -16,10 +16,15 @@ lock, which another machine may have by now.
 from __future__ import annotations
 
 from math import inf
+from typing import Final
 
 from msgspec import Struct
 
+from nokv.types.locks import CACHE_QUIET_S
 from nokv_fuse.values import Lock
+
+OFTEN_S: Final = 1.0
+"""A file gets a cached lock at the third record lock within this time."""
 
 
 class Handle(Struct, eq=False):
@@ -139,3 +144,27 @@ class Locks(Struct):
         self.held.clear()
         self.guarded = False
         return users
+
+
+class LockHistory(Struct):
+    """The recent record locks of a file, which decide whether it gets a cached lock."""
+
+    asked_s: tuple[float, float] = (-inf, -inf)
+    """The times of the last two requests."""
+    written_s: float = -inf
+    """The time of the last request for a write lock."""
+    quiet_until_s: float = -inf
+
+    def note(self, now_s: float, *, write: bool) -> bool | None:
+        """Note a request. Return whether a cached lock should be exclusive; None: get none."""
+        first_s, second_s = self.asked_s
+        self.asked_s = second_s, now_s
+        if write:
+            self.written_s = now_s
+        if now_s - first_s > OFTEN_S or now_s < self.quiet_until_s:
+            return None
+        return now_s - self.written_s <= OFTEN_S
+
+    def refused(self, now_s: float) -> None:
+        """Note that another machine locks the file too."""
+        self.quiet_until_s = now_s + CACHE_QUIET_S

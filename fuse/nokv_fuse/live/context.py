@@ -53,6 +53,7 @@ class Context:
         kernel: receives the notifications; None: nothing does.
         delegates: keep directories of the present in memory, under delegations.
         watches: with `delegates`, watch the directories that others change.
+        caches_locks: keep a lock on a busy file between the record locks of programs.
         touch: receives the objects that the ledger has to record.
     """
 
@@ -71,6 +72,7 @@ class Context:
         kernel: Notifications | None = None,
         delegates: bool = False,
         watches: bool = True,
+        caches_locks: bool = False,
         touch: Touch = UNRECORDED,
     ) -> None:
         if top.snapshot is not None:
@@ -95,7 +97,7 @@ class Context:
         self.lookups = Lookups(requests, nodes, cache)
         self.reservations = Reservations(table)
         self.removals = Removals(table)
-        self.locking = Locking(requests, memory)
+        self.locking = Locking(requests, memory, caches=caches_locks)
         self.quotas = Quotas(requests, memory)
         self.entries = Entries(nodes, cache, table, tree.snapshot, owner)
         self.permissions = Permissions(requests, nodes, cache, table)

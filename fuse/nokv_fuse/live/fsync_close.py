@@ -58,6 +58,8 @@ class Closing(Context):
             for lock in (Lock(LockKind.FLOCK, lock_owner), *own):
                 with suppress(OSError):  # nobody takes the error
                     await self.locking.unlock(file, lock)
+            if len(file.handles) == 1:
+                await self.locking.cached.end(file)
         if opened.writes or len(file.handles) == 1:
             await file.publish()
         self.table.remove(opened, file)

@@ -145,6 +145,9 @@ class Reloader:
         shared, journal = self.mount.live.table.shared, self.mount.journal
         if not self.binding.suspend():
             return False
+        if (cached := self.mount.live.locking.cached).files:
+            cached.end_soon()
+            return False
         if journal is not None and not journal.is_idle:
             journal.leave()
             return False

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from nokv.errors import InvalidArgument
-from nokv.types.limits import LOCK_OFFSET_END
-from nokv.types.locks import CancelLock, LockKind, SetLock, TestLock, Unlock
+from nokv.types.limits import CACHED_RANGES_MAX, LOCK_OFFSET_END
+from nokv.types.locks import CacheLock, CancelLock, LockKind, ReturnLock, SetLock, TestLock, Unlock
+from nokv.types.values import At
 from nokv_model.core.access import check_at
 
 Owner = tuple[int, int]
@@ -37,6 +38,32 @@ def check_lock(op: object) -> None:
         check_range(op)
     elif isinstance(op, CancelLock):
         check_cancel(op)
+    elif isinstance(op, CacheLock):
+        check_lock(SetLock(op.at, LockKind.RECORD, op.owner, op.write))
+    elif isinstance(op, ReturnLock):
+        earlier: list[Request] = []
+        for one in locks_under(op):
+            check_range(one)
+            request = request_of(one, 0, 0)
+            is_full = len(earlier) == CACHED_RANGES_MAX
+            if is_full or any(Table([other]).holders(request) for other in earlier):
+                message = "too many ranges, or conflicting ones"
+                raise InvalidArgument(message)
+            earlier.append(request)
+
+
+def locks_under(op: ReturnLock) -> list[SetLock]:
+    """Return the commands that would set the locks under a cached one."""
+    return [
+        SetLock(At(), LockKind.RECORD, one.owner, one.write, one.start, one.length, pid=one.pid)
+        for one in op.held
+    ]
+
+
+def request_of(op: SetLock | TestLock, session: int, ticket: int) -> Request:
+    """Return the request of a command or read."""
+    end = op.start + op.length if op.length else LOCK_OFFSET_END
+    return Request(ticket, (session, op.owner), op.start, end, op.write, getattr(op, "pid", 0))
 
 
 def check_range(op: SetLock | Unlock | TestLock) -> None:
@@ -82,15 +109,21 @@ class Table:
     done: list[Request] = field(default_factory=list)
     """Granted requests and unlocks, in order."""
     queue: list[Request] = field(default_factory=list)
+    cached: set[Owner] = field(default_factory=set)
+    """The owners whose lock is a cached one."""
 
     def copy(self) -> Table:
         """Return an independent copy."""
-        return Table(list(self.done), list(self.queue))
+        return Table(list(self.done), list(self.queue), set(self.cached))
 
     def is_held(self) -> bool:
         """Return whether any byte is locked."""
         edges = {byte for one in self.done for byte in (one.start, one.end)}
         return any(self.last(one.owner, byte) for one in self.done for byte in edges)
+
+    def is_held_by_program(self) -> bool:
+        """Return whether any lock is not a cached one."""
+        return any(self.runs(owner) for owner in self.owners() if owner not in self.cached)
 
     def last(self, owner: Owner, byte: int) -> Request | None:
         """Return the request by which an owner has locked a byte, or None."""
@@ -182,6 +215,7 @@ class Table:
         """Remove everything of a session, and grant the requests that waited for it."""
         self.done = [one for one in self.done if one.owner[0] != session]
         self.queue = [one for one in self.queue if one.owner[0] != session]
+        self.cached = {one for one in self.cached if one[0] != session}
         self.grant()
 
 
@@ -222,7 +256,7 @@ def first_conflict(table: Table, request: Request) -> tuple[Owner, Run] | None:
     found = [
         (run[0], owner, run)
         for owner in table.owners()
-        if owner != request.owner
+        if owner != request.owner and owner not in table.cached
         for run in table.runs(owner)
         if (run[2] or request.write) and run[0] < request.end and request.start < run[1]
     ]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from nokv.errors import (
+    Delegated,
     InvalidArgument,
+    LockCached,
     LockDeadlock,
     LockHeld,
     LockLimit,
@@ -13,6 +15,7 @@ from nokv.errors import (
     UnknownSession,
 )
 from nokv.types.limits import (
+    CACHED_BESIDE_MAX,
     LOCK_OFFSET_END,
     LOCK_RANGES_MAX,
     LOCK_WAITS_MAX,
@@ -21,12 +24,14 @@ from nokv.types.limits import (
 )
 from nokv.types.locks import (
     TO_THE_END,
+    CacheLock,
     CancelLock,
     LockConflict,
     LockKind,
     LockOutcome,
     LockSet,
     LocksWaited,
+    ReturnLock,
     SetLock,
     TestLock,
     Unlock,
@@ -42,17 +47,13 @@ from nokv_model.core.locks import (
     Table,
     check_range,
     first_conflict,
+    locks_under,
+    request_of,
     would_deadlock,
 )
 from nokv_model.core.state import State
 from nokv_model.core.step import Step
 from nokv_model.core.tree import Inode
-
-
-def _request(op: SetLock | TestLock, session: int, ticket: int) -> Request:
-    end = LOCK_OFFSET_END if op.length == TO_THE_END else op.start + op.length
-    pid = getattr(op, "pid", 0)
-    return Request(ticket, (session, op.owner), op.start, end, op.write, pid)
 
 
 def _require_lockable(caller: Caller, inode: Inode, kind: int, *, write: bool) -> None:
@@ -75,10 +76,14 @@ def set_lock(step: Step, op: SetLock) -> LockSet:
     place = (*inode.key, op.kind)
     tables = step.state.locks
     table = tables.setdefault(place, Table())
-    request = _request(op, step.session_number, step.version)
+    request = request_of(op, step.session_number, step.version)
     if sum(one.count(step.session_number) for one in tables.values()) >= LOCKS_PER_SESSION_MAX:
         message = "the session has too many locks"
         raise LockLimit(message)
+    holders = set(table.holders(request))
+    is_hidden = bool(holders) and holders <= table.cached and (op.polls or not op.wait)
+    if is_hidden or any(session == step.session_number for session, _ in table.cached):
+        raise LockCached if op.polls else Delegated
     if not table.blockers(request):
         before = _ranges(table)
         table.done.append(request)
@@ -117,7 +122,7 @@ def _require_room(table: Table, before: int) -> None:
 def unlock(step: Step, op: Unlock) -> Done:
     """Unlock a range."""
     table = step.state.locks.get((op.view, op.inode, op.kind))
-    if table is not None:
+    if table is not None and (step.session_number, op.owner) not in table.cached:
         before = _ranges(table)
         end = LOCK_OFFSET_END if op.length == TO_THE_END else op.start + op.length
         table.release((step.session_number, op.owner), op.start, end)
@@ -138,6 +143,46 @@ def cancel_lock(step: Step, op: CancelLock) -> LockSet:
     return LockSet(op.view, op.inode, granted=there)
 
 
+def cache_lock(step: Step, op: CacheLock) -> LockSet:
+    """Grant a cached lock, or report whether it may be kept."""
+    inode = step.resolver.resolve(op.at)
+    _require_lockable(step.caller, inode, LockKind.RECORD, write=op.write)
+    tables, session = step.state.locks, step.session_number
+    table = tables.setdefault((*inode.key, LockKind.RECORD), Table())
+    request = Request(step.version, (session, op.owner), 0, LOCK_OFFSET_END, op.write)
+    if table.queue or op.is_recalled:
+        return LockSet(*inode.key, granted=False)
+    if op.renews:
+        has_it = request.owner in table.cached and table.mode(request.owner, 0) == op.write
+        return LockSet(*inode.key, granted=has_it)
+    most = max(table.count(), sum(one.count(session) for one in tables.values()))
+    table = table.copy()
+    for owner in table.owners():
+        if op.replaces and owner[0] == session and owner not in table.cached:
+            table.release(owner)
+    if table.count(session) or table.holders(request) or most >= CACHED_BESIDE_MAX:
+        return LockSet(*inode.key, granted=False)
+    table.done.append(request)
+    table.cached.add(request.owner)
+    tables[*inode.key, LockKind.RECORD] = table
+    return LockSet(*inode.key, granted=True)
+
+
+def return_lock(step: Step, op: ReturnLock) -> Done:
+    """Replace a cached lock with the locks under it."""
+    table = step.state.locks.get((op.view, op.inode, LockKind.RECORD), Table())
+    owner = (step.session_number, op.owner)
+    if owner in table.cached:
+        if any(one.write for one in op.held) and not table.mode(owner, 0):
+            message = "the cached lock is shared"
+            raise InvalidArgument(message)
+        table.cached.remove(owner)
+        table.release(owner)
+        table.done += [request_of(one, owner[0], step.version) for one in locks_under(op)]
+        table.grant()
+    return Done()
+
+
 def _reachable(state: State, session: int, view: int, inode: int) -> bool:
     try:
         Resolver(state.forest, Caller(), session).resolve(At(view, inode))
@@ -155,8 +200,11 @@ def test_lock(state: State, caller: Caller, read: TestLock) -> LockConflict:
     inode = Resolver(state.forest, caller, read.session).resolve(read.at)
     _require_lockable(caller, inode, LockKind.FLOCK, write=False)
     table = state.locks.get((*inode.key, read.kind), Table())
-    found = first_conflict(table, _request(read, read.session, 0))
+    request = request_of(read, read.session, 0)
+    found = first_conflict(table, request)
     if found is None:
+        if any(session != read.session for session, _ in table.holders(request)):
+            raise LockCached if read.polls else Delegated
         return LockConflict(held=False)
     (session, owner), (start, end, write, pid) = found
     length = TO_THE_END if end == LOCK_OFFSET_END else end - start

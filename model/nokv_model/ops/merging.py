@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from nokv.errors import (
+    Delegated,
     InvalidArgument,
     LockHeld,
     NokvError,
@@ -38,6 +39,7 @@ from nokv.types.values import At, Caller
 from nokv.types.views import Accept
 from nokv_model.core import access
 from nokv_model.core.access import Merger, R, W, X
+from nokv_model.core.locks import Table
 from nokv_model.core.snapshot_access import may_reach, require_open
 from nokv_model.core.state import Origin, Snapshot, State, Undo
 from nokv_model.core.step import Merging, Step
@@ -78,7 +80,8 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     _evict(step, op.undoes)
     name, until = f"{UNDO_PREFIX}{last}", step.cluster_ns + op.keep_ns
     step.taken.add(target.view)
-    locked = _locked(step, target)
+    locked = _locked(step, target, Table.is_held_by_program)
+    cached = _locked(step, target, Table.is_held)
     if op.replacement:
         target = _replaced(step, op, target, seen, name + BEFORE_SUFFIX)
     else:
@@ -89,6 +92,8 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     if any(_protected(step.forest, *name) != before for name, before in locked.items()):
         message = "a locked file would change"
         raise LockHeld(message)
+    if any(_protected(step.forest, *name) != before for name, before in cached.items()):
+        raise Delegated
     end = replace(step, version=last)
     views.take(end, target, name, seen.path, until, automatic=True)
     state.undos[last] = Undo(step.caller.uid)
@@ -172,11 +177,13 @@ def _update(step: Step, op: Merge, seen: Snapshot, source: Snapshot) -> Update |
     return Update(seen.root, Side(base.shown, base.root), Side(source.shown, source.root))
 
 
-def _locked(step: Step, target: Inode) -> dict[tuple[Key, bytes], object]:
+def _locked(
+    step: Step, target: Inode, counts: Callable[[Table], bool]
+) -> dict[tuple[Key, bytes], object]:
     """Return each name of a locked inode below the target, with what must not change."""
     if step.state.format < SAFE_MERGE_FORMAT:
         return {}
-    locked = {key[:2] for key, table in step.state.locks.items() if table.is_held()}
+    locked = {key[:2] for key, table in step.state.locks.items() if counts(table)}
     return {
         (directory.key, name): _protected(step.forest, directory.key, name)
         for directory in step.forest.walk(target)

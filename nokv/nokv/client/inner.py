@@ -26,6 +26,7 @@ from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.cluster.calls import count_volume, with_placed
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.lock_waits import after_recall
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.token_renewal import continue_token, token_left_s

@@ -12,6 +12,7 @@ from nokv.state.context import Context
 from nokv.state.ops import (
     admin_secrets,
     backup,
+    cache_lock,
     certificates,
     encryption,
     maintenance,
@@ -138,6 +139,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **backup.HANDLERS,
     **retention.HANDLERS,
     **set_lock.HANDLERS,
+    **cache_lock.HANDLERS,
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,
     **runs.HANDLERS,
@@ -174,6 +176,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **maintenance.CHECKS,
     **backup.CHECKS,
     **set_lock.CHECKS,
+    **cache_lock.CHECKS,
     **snapshot_clone.CHECKS,
     **rollback.CHECKS,
     **runs.CHECKS,

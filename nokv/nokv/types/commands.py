@@ -28,7 +28,7 @@ from nokv.types.formats import (
 )
 from nokv.types.gc import ForgetPins
 from nokv.types.inline import MoveInline
-from nokv.types.locks import CancelLock, SetLock, Unlock
+from nokv.types.locks import CacheLock, CancelLock, ReturnLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.runs import BeginWork, EndWork
@@ -777,6 +777,8 @@ Op = (
     | SetLock
     | Unlock
     | CancelLock
+    | CacheLock
+    | ReturnLock
     | AddShard
     | RemoveShard
     | JoinShard
@@ -920,6 +922,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     ExpireTrash,
     Unlock,
     CancelLock,
+    ReturnLock,
     Displace,
     EndTree,
     EndRecalls,

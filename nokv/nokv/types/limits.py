@@ -279,6 +279,12 @@ LOCK_WAITS_MAX = 1024
 LOCK_WORK_MAX = 65_536
 """Locked ranges times waiting requests of one inode and kind: it bounds the cost of an unlock."""
 
+CACHED_RANGES_MAX = 16
+"""Locked ranges under one cached lock."""
+
+CACHED_BESIDE_MAX = 64
+"""An inode or a session with so many locks gets no further cached lock."""
+
 LOCKS_PER_SESSION_MAX = 4096
 """Locked ranges and waiting requests of one session; they end with it in one command."""
 

@@ -9,11 +9,16 @@ open file. Locks belong to inodes, not to names (docs/reference/rules.md: Locks)
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Annotated, ClassVar
 
+from nokv.types.formats import CACHED_LOCKS_FORMAT, since
 from nokv.types.values import At, Lenient, Strict
 
 TO_THE_END = 0
 """As the length of a range: up to the end of the file, even if it grows (`l_len` of fcntl(2))."""
+
+CACHE_QUIET_S = 5.0
+"""How long a file gets no cached lock after two clients have wanted it."""
 
 
 class LockKind(IntEnum):
@@ -41,6 +46,8 @@ class SetLock(Strict, frozen=True, tag=52):
     """If the lock is not free, join the queue instead of failing with LockHeld."""
     pid: int = 0
     """Reported to other clients by TestLock."""
+    polls: Annotated[bool, since(CACHED_LOCKS_FORMAT)] = False
+    """At a cached lock, fail with LockCached instead of waiting in the cluster."""
 
 
 class Unlock(Strict, frozen=True, tag=53):
@@ -66,6 +73,44 @@ class CancelLock(Strict, frozen=True, tag=54):
     ticket: int
 
 
+class CacheLock(Strict, frozen=True, tag=205):
+    """Get a lock on a whole file, under which the client grants record locks. Result: LockSet."""
+
+    SINCE: ClassVar[int] = CACHED_LOCKS_FORMAT
+
+    at: At
+    """A handle: the leader cannot recall a lock that is renewed by path."""
+    owner: int
+    write: bool
+    renews: bool = False
+    """Only ask whether the lock may be kept."""
+    replaces: bool = False
+    """Release the session's ordinary record locks of the file, which continue under this one."""
+    is_recalled: bool = False
+    """Do not grant it. The leader sets this, because only a result settles a repeated command."""
+
+
+class HeldRange(Strict, frozen=True):
+    """A record lock that a client has granted under its cached lock."""
+
+    owner: int
+    write: bool
+    start: int = 0
+    length: int = TO_THE_END
+    pid: int = 0
+
+
+class ReturnLock(Strict, frozen=True, tag=206):
+    """Replace a cached lock with the locks that programs hold under it. Result: Done."""
+
+    SINCE: ClassVar[int] = CACHED_LOCKS_FORMAT
+
+    view: int
+    inode: int
+    owner: int
+    held: tuple[HeldRange, ...] = ()
+
+
 class LockSet(Lenient, frozen=True, tag=15):
     """The lock is held, or queued under a ticket."""
 
@@ -88,6 +133,8 @@ class TestLock(Strict, frozen=True, tag=49):
     write: bool
     start: int = 0
     length: int = TO_THE_END
+    polls: Annotated[bool, since(CACHED_LOCKS_FORMAT)] = False
+    """At a cached lock, fail with LockCached instead of waiting in the cluster."""
 
 
 class LockConflict(Lenient, frozen=True, tag=27):

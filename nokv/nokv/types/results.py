@@ -154,6 +154,7 @@ class ErrorFields(Lenient, frozen=True):
     predicate: int | None = None
     remedy: str = ""
     """The name of a `Remedy`, or empty."""
+    cached_locks: tuple[tuple[int, int, int], ...] = ()
 
 
 class StoredResult(Lenient, frozen=True):

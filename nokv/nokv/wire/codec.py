@@ -108,7 +108,8 @@ def add_text(result: bytes) -> bytes:
 def fields_of(error: NokvError) -> ErrorFields:
     """Return the fields of an error for the wire."""
     remedy = error.own_hint.name if isinstance(error.own_hint, Remedy) else ""
-    return ErrorFields(tuple(map(_sendable, error.paths)), error.operation, error.predicate, remedy)
+    paths = tuple(map(_sendable, error.paths))
+    return ErrorFields(paths, error.operation, error.predicate, remedy, error.cached_locks)
 
 
 def decode_error(code: int, message: str, hint: str, fields: ErrorFields | None) -> NokvError:

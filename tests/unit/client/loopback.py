@@ -166,8 +166,7 @@ class Node:
             cluster.reads += 1
             if cluster.on_read is not None:
                 cluster.on_read(self, body)
-            version, value = cluster.machine.read(body.caller, body.read)
-            call.answer(QueryReply(version, value))
+            cluster.serve(call, body)
         elif isinstance(body, OpenWatch):
             self.watches.check(body)
             self.watches.open(call, body)
@@ -309,6 +308,14 @@ class Cluster:
         return value
 
     # ------------------------------------------------------------ requests
+
+    def serve(self, call: Call, body: Query) -> None:
+        try:
+            call.answer(QueryReply(*self.machine.read(body.caller, body.read)))
+        except NokvError as error:
+            self.proposals.locks.fail_read(call, error, lambda: self.serve(call, body))
+            if error.cached_locks and self._ticks is None:
+                self._tick()
 
     def propose(self, call: Call, body: Propose) -> None:
         fault = self.faults.pop(0) if self.faults else None

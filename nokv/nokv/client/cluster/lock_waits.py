@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from nokv.client.cluster.node_routing import Router, backoff_s
-from nokv.errors import NokvError, SessionExpired, TokenRefused
+from nokv.errors import LockCached, NokvError, SessionExpired, TokenRefused
 from nokv.types.locks import LocksWaited, LockWait, WaitLocks
 from nokv.types.values import Caller
 from nokv.wire.rpc import Query, QueryReply
@@ -18,6 +18,31 @@ POLL_TIMEOUT_S: Final = 10.0
 
 PAUSE_S: Final = 0.05
 """Pause after an answer without a change."""
+
+RECALL_S: Final = 1.0
+"""A running mount returns a cached lock within this time."""
+
+STALLED_PAUSE_S: Final = 0.5
+"""Pause between requests that meet a cached lock after that time."""
+
+T = TypeVar("T")
+
+
+async def after_recall(
+    request: Callable[[], Awaitable[T]],
+    stalled: Callable[[float], Awaitable[None]] = asyncio.sleep,
+) -> T:
+    """Repeat a request until it meets no cached lock, which ends at the latest with its session.
+
+    `stalled` makes the pauses after RECALL_S.
+    """
+    now_s = asyncio.get_running_loop().time
+    end_s = now_s() + RECALL_S
+    while True:
+        try:
+            return await request()
+        except LockCached:
+            await (asyncio.sleep(PAUSE_S) if now_s() < end_s else stalled(STALLED_PAUSE_S))
 
 
 class LockWaits:

@@ -16,6 +16,7 @@ from typing import Final, Self
 
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.lock_waits import after_recall
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.paths import decode_name, join
@@ -29,6 +30,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.types.commands import Op
+from nokv.types.formats import CACHED_LOCKS_FORMAT
 from nokv.types.locks import (
     TO_THE_END,
     CancelLock,
@@ -127,7 +129,7 @@ class AsyncLock:
             raise InvalidArgument(message, hint="call fs.lock(path) in each task or thread")
         self._is_acquiring = True
         try:
-            await self._acquire()
+            await after_recall(self._acquire)
         except NokvError as error:
             error.filename = decode_name(join(self._at.path))
             raise
@@ -161,6 +163,7 @@ class AsyncLock:
             self._length,
             self._timeout_s != 0,
             os.getpid(),
+            polls=self._core.router.format >= CACHED_LOCKS_FORMAT,
         )
         given_up = _Undo(self._core, session, (view, ino, self._kind), self._owner)
         try:

@@ -18,10 +18,12 @@ from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.command_order import Order, Turn
 from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.error_mapping import proposal_error
+from nokv.server.shard.lock_recalls import LockRecalls
 from nokv.state.machine import StateMachine
-from nokv.types.commands import Atomic, Command, DelegateWrites
+from nokv.types.commands import Atomic, Command, DelegateWrites, Merge
 from nokv.types.delegations import Delegate
 from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
+from nokv.types.locks import CacheLock, SetLock
 from nokv.types.s3 import Prune, Removal
 from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
@@ -37,6 +39,7 @@ IN_LOG_MAX: Final = 1024
 wait for all that is in it. Those of tokens do not count, or they could keep the operator out."""
 
 _GRANTS: Final = (Delegate, DelegateWrites)
+_MEET_LOCKS: Final = (SetLock, Merge)
 _WAITED: Final = "the command waited for a mount that caches or changes its files"
 
 
@@ -80,6 +83,7 @@ class Proposals:
         self.limits_of = limits_of
         self.machine: Final = machine
         self.recalls = recalls
+        self.locks: Final = LockRecalls(machine, lambda: self.recalls.leads, now_s)
         self.propose: Final = propose
         self.now_s: Final = now_s
         self.leader_address: Final = leader_address
@@ -146,6 +150,9 @@ class Proposals:
                     limit = self.limits_of(caller).clients if has_limit else 0
                     command, payload = as_token(command, caller, limit)
                 check(command)
+                if type(command.op) is CacheLock and self.locks.is_recalled(command.op):
+                    command = replace(command, op=replace(command.op, is_recalled=True))
+                    payload = encode_command(command)
                 if is_grant := type(command.op) in _GRANTS:
                     recalls.check(command.op)
             except NokvError as error:
@@ -189,6 +196,7 @@ class Proposals:
         for batch, since_s in list(self.stalled.items()):
             if not batch.call.open or (batch.has_outcomes and since_s <= before_s):
                 batch.refuse_waiting()
+        self.locks.tick()
 
 
 class _Batch:
@@ -236,6 +244,10 @@ class _Batch:
                 share.end(cost_s)
             if not isinstance(outcome, Committed):
                 self.refuse(position, proposal_error(outcome))
+            elif type(command.op) in _MEET_LOCKS and self._recall(
+                position, command, payload, outcome
+            ):
+                return
             elif not (position in self._turns and self._hold(position, command, payload, outcome)):
                 if wait_s := proposals.wait_s(command):
                     self._waits[position] = wait_s
@@ -243,6 +255,16 @@ class _Batch:
 
         proposals.in_log += share is None
         proposals.propose(payload, done)
+
+    def _recall(self, position: int, command: Command, payload: bytes, outcome: Committed) -> bool:
+        """Recall the cached locks that a command has met. Return whether it waits for them here."""
+        result, locks = result_codec.decode(outcome.result), self._all.locks
+        met = () if result.fields is None else result.fields.cached_locks
+        if met and result.code == Delegated.code:
+            locks.hold(self.call, met, self._wait(position, self._again, command, payload))
+            return True
+        locks.recall(met)
+        return False
 
     # ------------------------------------------------------------ while there are delegations
 

@@ -624,7 +624,8 @@ class Service:
         try:
             version, value = self._machine.read(query.caller, query.read)
         except NokvError as error:
-            call.fail(error)
+            again = partial(self._in_turn, self._serve, call, query)
+            self.proposals.locks.fail_read(call, error, again)
         except (StoreFailed, MemoryError):
             raise
         except Exception as error:

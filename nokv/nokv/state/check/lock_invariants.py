@@ -10,6 +10,8 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Counters, Session
 from nokv.state.tree.locks import EMPTY, LockTable, conflict, decode_table, owner_of, settle
+from nokv.types.limits import LOCK_OFFSET_END
+from nokv.types.locks import LockKind
 
 
 def check_locks(source: Source, counters: Counters, sessions: dict[int, Session]) -> None:
@@ -39,6 +41,11 @@ def check_locks(source: Source, counters: Counters, sessions: dict[int, Session]
 def _check_table(place: tuple[int, int, int], table: LockTable) -> None:
     for number, hold in enumerate(table.holds):
         assert 0 <= hold.start < hold.end, f"an empty range in {place}"
+        if hold.is_cached:
+            is_whole = (hold.start, hold.end, place[2]) == (0, LOCK_OFFSET_END, LockKind.RECORD)
+            assert is_whole, f"a cached lock of {place} is no record lock on the whole file"
+            sessions = [one.session for one in table.holds] + [one.session for one in table.waits]
+            assert sessions.count(hold.session) == 1, f"locks beside a cached one in {place}"
         for other in table.holds[number + 1 :]:
             assert not conflict(hold, other), f"two locks of {place} conflict"
     for owner in sorted({owner_of(hold) for hold in table.holds}):

@@ -26,11 +26,18 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, decode_session
-from nokv.state.tree.lock_tables import is_waiting, load_table, save_table, would_deadlock
+from nokv.state.tree.lock_tables import (
+    is_waiting,
+    load_table,
+    need_returned,
+    save_table,
+    would_deadlock,
+)
 from nokv.state.tree.locks import (
     LockTable,
     Settled,
     Wait,
+    conflict,
     first_conflict,
     is_free,
     settle,
@@ -108,14 +115,15 @@ def _end(op: SetLock | Unlock | TestLock) -> int:
     return LOCK_OFFSET_END if op.length == TO_THE_END else op.start + op.length
 
 
-def _possible(view: int, ino: int) -> bool:
+def is_possible(view: int, ino: int) -> bool:
+    """Return whether an inode can have these numbers."""
     return 0 <= view < _U64 - 1 and 0 <= ino < _U64
 
 
 # ---------------------------------------------------------------- commands
 
 
-def _need_lockable(inode: Inode, caller: Caller, kind: int, *, write: bool) -> None:
+def need_lockable(inode: Inode, caller: Caller, kind: int, *, write: bool) -> None:
     """Raise unless the caller has the permission that the lock requires.
 
     A record lock needs read or write permission, depending on its mode. An flock needs either.
@@ -133,13 +141,18 @@ def set_lock(ctx: Context, op: SetLock) -> LockSet:
     """Grant a lock, or queue the request."""
     session = need_session(ctx)
     found = resolve(ctx.txn, ctx.caller, ctx.session_id, op.at)
-    _need_lockable(found.inode, ctx.caller, op.kind, write=op.write)
+    need_lockable(found.inode, ctx.caller, op.kind, write=op.write)
     place = (found.view, found.ino, op.kind)
     before = load_table(ctx.txn, *place)
     request = Wait(ctx.version, op.start, _end(op), ctx.session_id, op.owner, op.write, pid=op.pid)
     if session.locks >= LOCKS_PER_SESSION_MAX:
         message = f"the session has {session.locks} locks and waits"
         raise LockLimit(message)
+    if cached := [one for one in before.holds if one.is_cached]:
+        met = [one for one in cached if one.session == ctx.session_id]
+        if not met and (op.polls or not op.wait) and first_conflict(before, request) is None:
+            met = [one for one in cached if conflict(one, request)]
+        need_returned([(found.view, found.ino, one.session) for one in met], polls=op.polls)
     if is_free(before, request):
         holds = with_range(before.holds, request)
         _need_room(len(holds), before)
@@ -193,7 +206,7 @@ def _need_work(ranges: int, waits: int) -> None:
 def unlock(ctx: Context, op: Unlock) -> Done:
     """Release a range, and grant the requests that waited for it."""
     need_session(ctx)
-    if not _possible(op.view, op.inode):
+    if not is_possible(op.view, op.inode):
         return Done()
     place = (op.view, op.inode, op.kind)
     before = load_table(ctx.txn, *place)
@@ -206,7 +219,7 @@ def unlock(ctx: Context, op: Unlock) -> Done:
 def cancel_lock(ctx: Context, op: CancelLock) -> LockSet:
     """Leave the queue. If the ticket is in no queue, it was granted, unless the inode is gone."""
     need_session(ctx)
-    if not _possible(op.view, op.inode):
+    if not is_possible(op.view, op.inode):
         return LockSet(op.view, op.inode, granted=False)
     place = (op.view, op.inode, op.kind)
     before = load_table(ctx.txn, *place)
@@ -241,13 +254,17 @@ def test_lock(source: Source, caller: Caller, request: TestLock) -> LockConflict
     """Answer `TestLock`."""
     _check_range(request)
     found = resolve(source, caller, request.session, request.at)
-    _need_lockable(found.inode, caller, LockKind.FLOCK, write=False)
+    need_lockable(found.inode, caller, LockKind.FLOCK, write=False)
     table = load_table(source, found.view, found.ino, request.kind)
     wanted = Wait(
         _NEWEST, request.start, _end(request), request.session, request.owner, request.write
     )
     hold = first_conflict(table, wanted)
     if hold is None:
+        met = (
+            one for one in table.holds if one.session != request.session and conflict(one, wanted)
+        )
+        need_returned([(found.view, found.ino, one.session) for one in met], polls=request.polls)
         return LockConflict(held=False)
     length = TO_THE_END if hold.end == LOCK_OFFSET_END else hold.end - hold.start
     return LockConflict(

@@ -96,6 +96,11 @@ def _lock(guard: Guard, op: locks.SetLock) -> None:
         guard.write(op.at)
 
 
+def _cache_lock(guard: Guard, op: locks.CacheLock) -> None:
+    if op.write:
+        guard.write(op.at)
+
+
 def _rename(guard: Guard, op: c.Rename) -> None:
     guard.remove(op.source, op.source_name)
     guard.overwrite(op.target, op.target_name)
@@ -161,6 +166,8 @@ NEEDS: dict[type, Need] = {
     locks.SetLock: _lock,
     locks.Unlock: own,
     locks.CancelLock: own,
+    locks.CacheLock: _cache_lock,
+    locks.ReturnLock: own,
     Delegate: read,
     c.DelegateWrites: _write_root,
     c.Replay: _write_root,

@@ -7,6 +7,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from nokv.errors import Delegated, LockCached
 from nokv.state.context import Context
 from nokv.state.effects import LockWaitOver
 from nokv.state.store import keys
@@ -84,6 +85,14 @@ def save_table(
         if wait.ticket not in known:
             index = keys.lock_wait(wait.session, wait.owner, wait.ticket)
             txn.set_row(_LOCK, index, keys.lock(*place))
+
+
+def need_returned(cached: list[tuple[int, int, int]], *, polls: bool = False) -> None:
+    """Make a request wait for cached locks, if any, each given by view, inode and session."""
+    if cached:
+        error = LockCached() if polls else Delegated("a mount caches the locks of a file")
+        error.cached_locks = tuple(cached)
+        raise error
 
 
 def _counts(table: LockTable) -> Counter[Owner]:

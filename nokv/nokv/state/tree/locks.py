@@ -12,10 +12,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
+from nokv.types.formats import CACHED_LOCKS_FORMAT, since
 from nokv.types.values import Strict
 
 Owner = tuple[int, int]
@@ -31,6 +32,9 @@ class Hold(Strict, frozen=True):
     owner: int
     write: bool
     pid: int = 0
+    is_cached: Annotated[bool, since(CACHED_LOCKS_FORMAT)] = False
+    """It covers the file, and stands for locks that only its client knows. Its session has nothing
+    else in the table."""
 
 
 class Wait(Strict, frozen=True):
@@ -100,18 +104,18 @@ def with_range(holds: tuple[Hold, ...], request: Wait) -> tuple[Hold, ...]:
         else:
             lo, hi = min(lo, hold.start), max(hi, hold.end)
     after.append(Hold(lo, hi, session, owner, write, request.pid))
-    return _ordered(after)
+    return ordered(after)
 
 
 def without_range(holds: tuple[Hold, ...], owner: Owner, start: int, end: int) -> tuple[Hold, ...]:
     """Return the holds after the owner released [start, end)."""
     after: list[Hold] = []
     for hold in holds:
-        if owner_of(hold) != owner:
+        if owner_of(hold) != owner or hold.is_cached:
             after.append(hold)
         else:
             after += _outside(hold, start, end)
-    return _ordered(after)
+    return ordered(after)
 
 
 def _outside(hold: Hold, start: int, end: int) -> list[Hold]:
@@ -122,7 +126,8 @@ def _outside(hold: Hold, start: int, end: int) -> list[Hold]:
     ]
 
 
-def _ordered(holds: list[Hold]) -> tuple[Hold, ...]:
+def ordered(holds: list[Hold]) -> tuple[Hold, ...]:
+    """Return the holds in the order of a table."""
     holds.sort(key=_place)  # nearly in order, so this is cheap
     return tuple(holds)
 
@@ -132,8 +137,8 @@ def _place(hold: Hold) -> tuple[int, int, int]:
 
 
 def first_conflict(table: LockTable, request: Wait) -> Hold | None:
-    """Return the conflicting hold with the smallest start, as F_GETLK does."""
-    return next((hold for hold in table.holds if conflict(hold, request)), None)
+    """Return the conflicting hold with the smallest start, as F_GETLK does. Skip cached ones."""
+    return next((one for one in table.holds if not one.is_cached and conflict(one, request)), None)
 
 
 def blockers(table: LockTable, request: Wait) -> set[Owner]:

@@ -14,8 +14,8 @@ from tests.unit.state.shard import ROOT, START_NS, STEP_NS, VOLUME, at
 
 from nokv.errors import BY_CODE, NokvError
 from nokv.state.effects import LockWaitOver
+from nokv.state.ops import cache_lock, set_lock
 from nokv.state.ops import session as ops_session
-from nokv.state.ops import set_lock
 from nokv.state.tree import inodes, locks
 from nokv.state.tree.locks import Settled
 from nokv.types.commands import (
@@ -31,14 +31,25 @@ from nokv.types.commands import (
 )
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import SESSION_TTL_NS_DEFAULT
-from nokv.types.locks import CancelLock, LockSet, LockWait, SetLock, TestLock, Unlock, WaitLocks
+from nokv.types.locks import (
+    CacheLock,
+    CancelLock,
+    HeldRange,
+    LockSet,
+    LockWait,
+    ReturnLock,
+    SetLock,
+    TestLock,
+    Unlock,
+    WaitLocks,
+)
 from nokv.types.reads import Read
 from nokv.types.results import Result, SessionOpened
 from nokv.types.values import Caller
 from nokv_model.model import Model
 
 SEEDS = 6
-STEPS = 120
+STEPS = 200
 SIZE = 8
 """Locks begin and end in so many bytes, or reach to the end of the file."""
 
@@ -49,6 +60,10 @@ REACHED = (
     "SetLock LockDeadlock",
     "CancelLock False",
     "CancelLock True",
+    "CacheLock True",
+    "CacheLock False",
+    "SetLock Delegated",
+    "SetLock LockCached",
     "over True",
     "over False",
 )
@@ -132,7 +147,9 @@ class Twin:
         """Send one command."""
         rng, session = self.rng, self.rng.choice(self.sessions)
         draw = rng.random()
-        if draw < 0.55:
+        if rng.random() < 0.3:
+            self.cache(session)
+        elif draw < 0.55:
             self.lock(session)
         elif draw < 0.85:
             kind, start, length = self.range()
@@ -174,10 +191,26 @@ class Twin:
         kind, start, length = self.range()
         write, wait, owner = rng.random() < 0.4, rng.random() < 0.8, rng.randrange(3)
         name = rng.choice(("a", "b"))
-        op = SetLock(at(name), kind, owner, write, start, length, wait, 100 + owner)
+        op = SetLock(
+            at(name), kind, owner, write, start, length, wait, 100 + owner, rng.random() < 0.5
+        )
         value = self.do(session, op).value
         if isinstance(value, LockSet) and not value.granted:
             self.waits.append((session, LockWait(value.view, value.inode, owner, value.ticket)))
+
+    def cache(self, session: int) -> None:
+        """Ask for a cached lock, renew one, or return one."""
+        rng = self.rng
+        name, owner = rng.choice(("a", "b")), int(rng.random() < 0.1)
+        if rng.random() < 0.5:
+            flags = (rng.random() < share for share in (0.5, 0.2, 0.5, 0.1))
+            self.do(session, CacheLock(at(name), owner, *flags))
+            return
+        held = tuple(
+            HeldRange(one, rng.random() < 0.3, *self.range()[1:], 100 + one)
+            for one in rng.choices(range(3), k=rng.randrange(3))
+        )
+        self.do(session, ReturnLock(0, self.inode(name), owner, held))
 
     def compare(self) -> None:
         """Compare all that can be asked of locks."""
@@ -230,8 +263,19 @@ def test_programs_reach_what_they_are_for() -> None:
         (set_lock, "would_deadlock", lambda *_: False),
         (inodes, "end_inode_locks", lambda *_: None),
         (ops_session, "end_session_locks", lambda *_: None),
+        (set_lock, "need_returned", lambda *_, **__: None),
+        (cache_lock, "with_range", lambda holds, _: holds),
     ],
-    ids=["no queue", "no split", "nobody is woken", "no circles", "inodes", "sessions"],
+    ids=[
+        "no queue",
+        "no split",
+        "nobody is woken",
+        "no circles",
+        "inodes",
+        "sessions",
+        "no recall",
+        "empty return",
+    ],
 )
 def test_planted_bugs_are_found(
     monkeypatch: pytest.MonkeyPatch, where: ModuleType, name: str, instead: Callable[..., Any]

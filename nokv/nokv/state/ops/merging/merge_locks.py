@@ -25,10 +25,12 @@ from nokv.state.store.pinned import Source
 from nokv.state.store.printable import printable
 from nokv.state.store.records import Snapshot, body_of, decode_dentry
 from nokv.state.store.txn import Txn
+from nokv.state.tree.lock_tables import load_table, need_returned
 from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.token_cover import Place
 from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import MERGE_LOCKS_MAX
+from nokv.types.locks import LockKind
 from nokv.types.merges import JOURNAL_SUFFIXES
 
 NAMED_MAX = 16
@@ -47,6 +49,8 @@ class Locked(NamedTuple):
     files: list[object]
     shown: bytes
     """The path below the target; empty if the caller may not see it."""
+    cached: list[tuple[int, int, int]]
+    """View, inode and session of its locks if all are cached, else empty."""
 
 
 def locked_below(ctx: Context, seen: Snapshot) -> list[Locked]:
@@ -65,26 +69,37 @@ def locked_below(ctx: Context, seen: Snapshot) -> list[Locked]:
             is_open = may_reach(txn, ctx.caller, *directory)
             for name in [known] if known else names_in(directory).get(ino, ()):
                 shown = (path.rstrip(b"/") + b"/" + name)[len(top) :] if is_open else b""
-                found.append(Locked(directory, name, path, _files(txn, directory, name), shown))
+                files, cached = _files(txn, directory, name), _only_cached(txn, view, ino)
+                found.append(Locked(directory, name, path, files, shown, cached))
     return found
 
 
 def need_unchanged_locked(ctx: Context, locked: list[Locked]) -> None:
-    """Raise LockHeld if the merge has changed, moved or removed one of these, or its journal."""
+    """Raise LockHeld if the merge has changed, moved or removed one of these, or its journal.
+
+    If they have only cached locks, the merge waits for those instead.
+    """
     txn, path_to = ctx.txn, cache(partial(path_of, ctx.txn))
-    changed = {
-        one.shown
+    changed = [
+        one
         for one in locked
         if not is_alive(txn, one.directory[0])
         or path_to(*one.directory) != one.path
         or _files(txn, one.directory, one.name) != one.files
-    }
-    if changed:
-        paths = [f"./{printable(path)}" for path in sorted(changed)[:NAMED_MAX]]
+    ]
+    if held := {one.shown for one in changed if not one.cached}:
+        paths = [f"./{printable(path)}" for path in sorted(held)[:NAMED_MAX]]
         message = "the merge would change what a program has locked: " + ", ".join(
             ["{}"] * len(paths)
         )
         raise LockHeld(message, *paths, hint="stop that program, or ignore its files")
+    need_returned([lock for one in changed for lock in one.cached])
+
+
+def _only_cached(source: Source, view: int, ino: int) -> list[tuple[int, int, int]]:
+    holds = [one for kind in LockKind for one in load_table(source, view, ino, kind).holds]
+    is_held = any(not one.is_cached for one in holds)
+    return [] if is_held else [(view, ino, one.session) for one in holds]
 
 
 def _locked(source: Source, seen: Snapshot) -> list[Place]:

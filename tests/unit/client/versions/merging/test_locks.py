@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
@@ -11,6 +12,8 @@ from tests.merging.watching import before_merges, step_limit
 from tests.unit.client.versions.merging.scene import COPY, REPO, Scene, in_scene
 
 from nokv.errors import MergeConflict
+from nokv.types.locks import CacheLock, HeldRange, ReturnLock
+from nokv.types.values import At
 
 BASE = "mkdir d; put d/db 1; put d/db-shm 1"
 
@@ -53,6 +56,21 @@ async def test_other_files_are_merged_but_not_by_a_replacement(scene: Scene) -> 
             assert await refusals(scene, replace=True) == [("locked", "d/db")]
         async with scene.fs.lock(f"{REPO}/d"):
             assert len((await scene.merge()).changes) == 2
+
+
+@pytest.mark.parametrize("held", [(), (HeldRange(2, write=False),)])
+@in_scene
+async def test_a_merge_waits_for_a_cached_lock(scene: Scene, held: tuple[HeldRange, ...]) -> None:
+    await scene.begin(BASE, "put d/db 2")
+    attr, core = await scene.fs.stat(f"{REPO}/d/db"), scene.fs.core
+    await core.propose(CacheLock(At(attr.view, attr.inode), 1, write=True), (), 20)
+    merging = asyncio.ensure_future(refusals(scene) if held else scene.merge())
+    while not scene.cluster.proposals.stalled:
+        assert not merging.done()
+        await asyncio.sleep(0)
+    await core.propose(ReturnLock(attr.view, attr.inode, 1, held), (), 20)
+    outcome = await merging
+    assert outcome == [("locked", "d/db")] if held else len(outcome.changes) == 1
 
 
 @in_scene
