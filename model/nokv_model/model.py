@@ -22,7 +22,7 @@ from nokv.types.damage import MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.types.gc import ForgetPins
-from nokv.types.inline import MoveInline
+from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.mount_caches import SetMountCaches
@@ -92,6 +92,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Pack: publishing.pack,
     Repack: repacking.repack,
     MarkDamaged: sessions_maintenance.mark_damaged,
+    MoveClosed: repacking.move_closed,
     MoveInline: repacking.move_inline,
     c.PublishPacked: publishing.publish_packed,
     c.ClearRange: publishing.clear_range,
@@ -255,7 +256,7 @@ class Model:
             self.version = scopes.follow(step, self.version)
             if wanted := write_back.fence(before, step, op):
                 raise Delegated
-            if not isinstance(op, MoveInline):  # a holder may go on reading the inline bytes
+            if not isinstance(op, MoveInline | MoveClosed):  # the inline bytes remain valid
                 recalled = read_delegations.changed(before, self.state)
             if recalled or self.version in self.also_recalled:
                 recalled |= self.also_recalled.get(self.version, set())

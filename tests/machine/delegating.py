@@ -17,7 +17,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, EndRecalls, GetDelegation
 from nokv.types.formats import DELEGATIONS_FORMAT
-from nokv.types.inline import MoveInline
+from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.limits import PAGE_MAX, UINT63_MAX
 from nokv.types.results import Result
 from nokv.types.values import At, Caller, FileType
@@ -55,7 +55,7 @@ class DelegatingWorld(World):
         for at, known in self._memory.values():
             shown = self._read(at)
             assert shown.keys() == known.keys(), f"the names of {at} have changed"
-            if any(isinstance(one.op, MoveInline) for one in commands):
+            if any(isinstance(one.op, MoveInline | MoveClosed) for one in commands):
                 known.update({n: shown[n] for n in known if _is_still_valid(known[n], shown[n])})
             assert all(known[name] in (None, shown[name]) for name in known), f"{at} has changed"
         return results

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from nokv.state.bodies.extents import name_of
-from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
-from nokv.types.inline import ListInline, MoveInline
+from nokv.types.formats import CLOSED_FILES_FORMAT, MOVE_INLINE_FORMAT, REPACK_FORMAT
+from nokv.types.inline import ListInline, MoveClosed, MoveInline
 from nokv.types.limits import CHUNK_BYTES, SUM_BYTES
 from nokv.types.space import DEAD, REPACK_MAX, ListHolds, ListPins, Repack, joined, length_of
 from nokv_model.core.body import effective
@@ -50,7 +50,7 @@ def draw(d: Drawing, session: int) -> Repack | None:
     return Repack(old[:2], ranges, d.upload(session), sums, chunks)
 
 
-def draw_move(d: Drawing, session: int) -> MoveInline | None:
+def draw_move(d: Drawing, session: int) -> MoveInline | MoveClosed | None:
     """Return a move of some ranges, most of which have inline bytes; None without any."""
     model, found = d._model, defaultdict(list)
     for inode in model.state.forest.inodes.values():
@@ -60,6 +60,14 @@ def draw_move(d: Drawing, session: int) -> MoveInline | None:
                 found[*inode.key, inode.body, index].append((start, start + min(run.length, 99)))
     if not found or model.state.format < MOVE_INLINE_FORMAT:
         return None
+    if model.state.format >= CLOSED_FILES_FORMAT and d.chance(2):
+        view = d.one(sorted(found))[0]
+        files = tuple(
+            (ino, body + d.chance(9), model.version - d.one((0, 0, 2, 9)), d.one((1, 5, 99)))
+            for ino, body in sorted({key[1:3] for key in found})
+        )
+        files = d.often((files,), (files * 2, (), ((1, 1, 1, 0),), ((1, 1, 1, 1),)))
+        return MoveClosed(d.often((view,), (-1, 99)), files, d.upload(session), b"m" * 8)
     ranges = tuple((key, *one) for key in sorted(found) for one in joined(found[key]))
     ranges = d.often(
         (ranges,), (ranges * 2, (), (((-1, 0, 0, 0), 0, 1),), (((99, 1, 1, 0), 0, 1),))

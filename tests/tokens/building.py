@@ -45,7 +45,7 @@ from nokv.types.certificates import (
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
-from nokv.types.inline import ListInline, MoveInline
+from nokv.types.inline import ListInline, MoveClosed, MoveInline
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.s3 import Prune
 from nokv.types.sources import (
@@ -137,6 +137,12 @@ def _packed(d: Draw) -> c.Atomic:
     upload = _upload(d)
     one = c.PublishPacked(*_target(d), c.PublishMode.REPLACE, 0o666, 4, upload, 0)
     return c.Atomic((c.Pack(upload, 8, bytes(8)), one))
+
+
+def _move_closed(d: Draw) -> MoveClosed:
+    attr = d.world.twins.ask(r.GetAttr(d.node(is_file).handle)).attr
+    file = attr.inode, attr.body or 1, d.world.twins.full.machine.version, 4
+    return MoveClosed(attr.view, (file,), _upload(d), bytes(8))
 
 
 def _atomic(d: Draw) -> c.Atomic:
@@ -566,6 +572,7 @@ ALLOWED: dict[type, Builder] = {
     c.Publish: _publish,
     c.Pack: lambda d: c.Pack(_upload(d), 8, bytes(8)),
     c.PublishPacked: _packed,
+    MoveClosed: _move_closed,
     Prune: lambda d: Prune(d.address(is_directory), d.one((0, 1, 2)), deletes_marker=True),
     c.SetEtag: lambda d: c.SetEtag(d.address(is_file), "e"),
     c.ClearRange: lambda d: c.ClearRange(d.address(is_file), 1, 2),

@@ -22,6 +22,7 @@ from nokv.state.views import pins, snapshots
 from nokv.state.views.merge_bases import load_cloned
 from nokv.types import commands as c
 from nokv.types.diffs import History, HolderKind
+from nokv.types.inline import MoveClosed
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.locks import LockKind, SetLock, WaitLocks
 from nokv.types.locks import TestLock as AskLock
@@ -100,6 +101,14 @@ def test_the_objects_of_a_publish_are_listed_until_they_are_checked() -> None:
     assert p.twins.ask(listing).uploads == ((upload, NAMED_OBJECT.pack(0, 0, 0, 8)),)
     p.world.do(ForgetNamed(p.draw.session, upload))
     assert not p.twins.ask(listing).uploads
+
+
+def test_a_token_moves_its_closed_file_whatever_its_mode() -> None:
+    p = Program(0)
+    upload, me = p.do(c.LeaseUploads(1)).first, p.world.at("team/me")
+    attr = p.do(c.Publish(me, b"small", c.PublishMode.CREATE, 0o444, 4, 0, inline(b"mine"))).attr
+    p.do(MoveClosed(attr.view, ((attr.inode, attr.body, attr.generation, 4),), upload, bytes(8)))
+    assert p.twins.ask(ListNamed(p.draw.session, upload, upload)).uploads
 
 
 def test_a_node_learns_which_views_a_token_covers() -> None:

@@ -10,12 +10,11 @@ from contextlib import AsyncExitStack, suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
-from nokv.client.inner import BodyUpload, pack, uploading
+from nokv.client.inner import BodyUpload, Core, pack, uploading
 from nokv.concurrency.tasks import in_parallel
-from nokv.types.commands import Publish, PublishMode
-from nokv.types.formats import FOLD_BODY_FORMAT
+from nokv.types.commands import Op, Publish, PublishMode
+from nokv.types.formats import CLOSED_FILES_FORMAT, FOLD_BODY_FORMAT
+from nokv.types.inline import MoveClosed
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import Contents
@@ -24,10 +23,10 @@ from nokv_fuse.files.publishing import inline_limit
 FILES_MAX: Final = 64
 """Files that wait for their move. Further ones are stored before close(2) returns."""
 
-BATCH: Final = 16
-"""Files whose commands are sent together, so that they share a commit."""
+BATCH: Final = 32
+"""Files that move together. They share a commit, and those of one view share a pack."""
 
-COLLECT_S: Final = 0.2
+COLLECT_S: Final = 1.0
 """How long a file waits for others."""
 
 AGAIN_S: Final = 5.0
@@ -49,7 +48,7 @@ class InlineFiles:
         self._files: dict[At, Inline] = {}
         self._task: asyncio.Task[None] | None = None
         self._due = asyncio.Event()
-        self._is_failing = False
+        self._is_failing = self._is_urgent = False
 
     def choose(self, contents: Contents) -> bytes:
         """Return the bytes that are being published if they may be moved later, else b""."""
@@ -81,10 +80,15 @@ class InlineFiles:
         """Whether files wait that will probably be moved soon."""
         return bool(self._files) and not self._is_failing
 
+    def hurry(self) -> None:
+        """Move the waiting files without waiting for others."""
+        self._is_urgent = True
+        self._due.set()
+
     async def finish(self) -> None:
         """Move the waiting files now, unless the store or the cluster fails."""
         if self._task is not None and self.is_moving:
-            self._due.set()
+            self.hurry()
             await asyncio.wait([self._task], timeout=AGAIN_S)
 
     async def close(self) -> None:
@@ -94,34 +98,56 @@ class InlineFiles:
 
     async def _run(self) -> None:
         while self._files:
-            if len(self._files) < BATCH:
+            if len(self._files) < BATCH and not self._is_urgent:
+                self._due.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(COLLECT_S):
                         await self._due.wait()
-            self._due.clear()
             await self._move(dict(islice(self._files.items(), BATCH)))
             if self._is_failing:
                 await asyncio.sleep(AGAIN_S)
+        self._is_urgent = False
 
     async def _move(self, batch: dict[At, Inline]) -> None:
-        requests, stored = self._requests, list[tuple[BodyUpload, Publish]]()
-
-        async def store(at: At) -> None:
-            attr, data = batch[at]
-            with suppress(OSError):
+        requests, stored = self._requests, list[tuple[list[At], BodyUpload, Op]]()
+        groups: dict[tuple[Core, int, int], list[At]] = {}
+        with suppress(OSError):
+            for at in sorted(batch, key=lambda at: at.inode):
                 core = await requests.home(at)
-                upload = await stack.enter_async_context(uploading(core, requests.options))
-                mode, chunks = PublishMode.FOLD, (await pack(upload, 0, [(0, data)]),)
-                op = Publish(at, b"", mode, 0, len(data), upload.number, chunks, attr.generation)
-                stored.append((upload, replace(op, body=attr.body)))
+                # A token could read its part of a pack only through a node, and not cache it.
+                is_alone = core.caller.token or core.router.format < CLOSED_FILES_FORMAT
+                groups.setdefault((core, at.view, at.inode if is_alone else 0), []).append(at)
 
-        async def send(upload: BodyUpload, op: Publish) -> None:
+        async def store(key: tuple[Core, int, int]) -> None:
+            core, files = key[0], groups[key]
             with suppress(OSError):
-                await upload.publish(op)  # a refusal is final: the file was removed or rewritten
-                if batch.pop(op.parent) is self._files[op.parent]:
-                    del self._files[op.parent]
+                upload = await stack.enter_async_context(uploading(core, requests.options))
+                stored.append(
+                    (files, upload, await _store(core, upload, [batch[at] for at in files]))
+                )
+
+        async def send(files: list[At], upload: BodyUpload, op: Op) -> None:
+            with suppress(OSError):
+                await upload.publish(op)  # a refusal is final: the files were removed or rewritten
+                for at in files:
+                    if batch.pop(at) is self._files[at]:
+                        del self._files[at]
 
         async with AsyncExitStack() as stack:
-            await in_parallel(list(batch), store, BATCH)
+            await in_parallel(list(groups), store, BATCH)
             await in_parallel(stored, lambda one: send(*one), BATCH)
         self._is_failing = bool(batch)
+
+
+async def _store(core: Core, upload: BodyUpload, files: list[Inline]) -> Op:
+    """Store files of one view as one object, and return the command that points them to it."""
+    chunk = await pack(upload, 0, [(0, b"".join(one.data for one in files))])
+    if core.router.format < CLOSED_FILES_FORMAT:
+        ((attr, data),) = files
+        at, mode = At(attr.view, attr.inode), PublishMode.FOLD
+        return Publish(
+            at, b"", mode, 0, len(data), upload.number, (chunk,), attr.generation, body=attr.body
+        )
+    (part,) = chunk.parts
+    moved = tuple((attr.inode, attr.body, attr.generation, len(data)) for attr, data in files)
+    return MoveClosed(files[0].attr.view, moved, upload.number, part.sums)

@@ -157,6 +157,7 @@ class Reloader:
         if shared.tasks or any(one.contents.changes and not one.contents.unnamed for one in files):
             return False
         if shared.inline.is_moving:
+            shared.inline.hurry()
             return False
         core, used = self.mount.live.requests.core, self.recorder.sessions.values()
         return not self.device.is_notifying and all(sessions.is_quiet(core, one) for one in used)

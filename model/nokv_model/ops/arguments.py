@@ -22,7 +22,7 @@ from nokv.types.certificates import (
 )
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
 from nokv.types.delegations import Delegate
-from nokv.types.inline import RANGES_MAX, MoveInline
+from nokv.types.inline import RANGES_MAX, MoveClosed, MoveInline
 from nokv.types.limits import (
     BLOCK_BYTES,
     BULK_NAMES_MAX,
@@ -241,7 +241,7 @@ def _check_copies_and_views(op: c.Op | c.InnerOp) -> None:
             _require(op.copy_mode in set(CopyMode), "no such copy mode")
             _permissions(op.mode)
             _require(0 <= op.at_version <= UINT63_MAX, "a version out of range")
-        case c.Pack() | c.PublishPacked() | Repack() | MoveInline():
+        case c.Pack() | c.PublishPacked() | Repack() | MoveInline() | MoveClosed():
             _check_packed(op)
         case c.ClearRange():
             check_at(op.target)
@@ -419,7 +419,19 @@ def _check_move(op: MoveInline) -> None:
     _check_packed(c.Pack(op.upload, sum(end - start for _, start, end in op.ranges), op.sums))
 
 
-def _check_packed(op: c.Pack | c.PublishPacked | Repack | MoveInline) -> None:
+def _check_closed(op: MoveClosed) -> None:
+    inodes = [one[0] for one in op.files]
+    _require(len(inodes) <= RANGES_MAX, "too many files")
+    _require(inodes == sorted(set(inodes)), "inodes out of order")
+    _require(0 <= op.view <= UINT63_MAX, "a view out of range")
+    _require(all(0 < n <= UINT63_MAX for one in op.files for n in one), "a number out of range")
+    _check_packed(c.Pack(op.upload, sum(length for *_, length in op.files), op.sums))
+
+
+def _check_packed(op: c.Pack | c.PublishPacked | Repack | MoveInline | MoveClosed) -> None:
+    if isinstance(op, MoveClosed):
+        _check_closed(op)
+        return
     if isinstance(op, MoveInline):
         _check_move(op)
         return

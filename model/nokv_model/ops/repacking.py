@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from nokv.errors import GenerationMismatch
-from nokv.types.inline import MoveInline
+from nokv.errors import GenerationMismatch, NokvError
+from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Done
 from nokv.types.space import Repack, joined
+from nokv.types.values import At, InodeFlag
+from nokv_model.core import access
 from nokv_model.core.body import ObjectName, Run, merge
 from nokv_model.core.step import Step
+from nokv_model.core.tree import Inode
 
 
 def repack(step: Step, op: Repack) -> Done:
@@ -43,19 +46,41 @@ def move_inline(step: Step, op: MoveInline) -> Done:
         whole = Run(index * CHUNK_BYTES + start, end - start, new, length, b"")
         length += end - start
         inode = step.forest.inodes.get((view, ino))
-        if inode is None or inode.body != body:
-            continue
-        if op.read < (step.state.views[view].created if view else 0):
-            continue
-        known = ((run.offset, run.end) for run in inode.content if run.data and run.born <= op.read)
-        common = [(max(low, whole.offset), min(high, whole.end)) for low, high in joined(known)]
-        if runs := tuple(whole.part(low, high) for low, high in common if low < high):
-            step.set_content(inode, merge(inode.content, runs), body=body)
+        if inode is not None and inode.body == body and _move(step, inode, whole, op.read):
             step.session.consumed.add(op.upload)
     return _use_up(step, op, new, length)
 
 
-def _use_up(step: Step, op: Repack | MoveInline, new: ObjectName, length: int) -> Done:
+def move_closed(step: Step, op: MoveClosed) -> Done:
+    """Do the same for the beginnings of the files that the caller may compact."""
+    assert step.session is not None
+    step.session.check_upload(op.upload)
+    new, length = ObjectName(step.session_number, op.upload, 0, 0, 0), 0
+    for ino, body, read, size in op.files:
+        whole = Run(0, size, new, length, b"")
+        length += size
+        try:
+            inode = step.resolver.resolve(At(op.view, ino))
+            access.require_writable_file(step.caller, inode, InodeFlag.IMMUTABLE)
+            access.require(step.caller, inode, access.R)
+        except NokvError:
+            continue
+        if inode.body == body and _move(step, inode, whole, read):
+            step.session.consumed.add(op.upload)
+    return _use_up(step, op, new, length)
+
+
+def _move(step: Step, inode: Inode, whole: Run, read: int) -> bool:
+    if read < (step.state.views[inode.view].created if inode.view else 0):
+        return False
+    known = ((run.offset, run.end) for run in inode.content if run.data and run.born <= read)
+    common = [(max(low, whole.offset), min(high, whole.end)) for low, high in joined(known)]
+    if runs := tuple(whole.part(low, high) for low, high in common if low < high):
+        step.set_content(inode, merge(inode.content, runs), body=inode.body)
+    return bool(runs)
+
+
+def _use_up(step: Step, op: Repack | MoveInline | MoveClosed, new: ObjectName, length: int) -> Done:
     assert step.session is not None
     if op.upload not in step.session.consumed:
         message = "a pack that would hold nothing"

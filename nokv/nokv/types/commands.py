@@ -27,7 +27,7 @@ from nokv.types.formats import (
     since,
 )
 from nokv.types.gc import ForgetPins
-from nokv.types.inline import MoveInline
+from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.locks import CacheLock, CancelLock, ReturnLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.mount_caches import SetMountCaches
@@ -832,6 +832,7 @@ Op = (
     | ForgetPins
     | Repack
     | MoveInline
+    | MoveClosed
     | MarkDamaged
     | BeginWork
     | EndWork

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from nokv.types.formats import MOVE_INLINE_FORMAT
+from nokv.types.formats import CLOSED_FILES_FORMAT, MOVE_INLINE_FORMAT
 from nokv.types.space import ChunkKey
 from nokv.types.values import Lenient, Strict
 
 RANGES_MAX = 2048
-"""Limit of the ranges in a `MoveInline`."""
+"""Limit of the ranges in a `MoveInline`, and of the files in a `MoveClosed`."""
 
 
 class MoveInline(Strict, frozen=True, tag=170):
@@ -24,6 +24,18 @@ class MoveInline(Strict, frozen=True, tag=170):
     upload: int
     sums: bytes
     """The upload and the checksums of the pack, as for `Pack`."""
+
+
+class MoveClosed(Strict, frozen=True, tag=210):
+    """Like `MoveInline`, for the first bytes of files that the caller may write. Result: Done."""
+
+    SINCE: ClassVar[int] = CLOSED_FILES_FORMAT
+
+    view: int
+    files: tuple[tuple[int, int, int, int], ...]
+    """(inode, body, the version at which it had the bytes, their length), by ascending inode."""
+    upload: int
+    sums: bytes
 
 
 class ListInline(Strict, frozen=True, tag=170):

@@ -32,6 +32,7 @@ from nokv.types import (
 from nokv.types import reads as r
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.delegations import Delegate, GetDelegation
+from nokv.types.inline import MoveClosed
 from nokv.types.s3 import Prune
 from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
 from nokv.types.streams import AfterCopy
@@ -143,6 +144,7 @@ NEEDS: dict[type, Need] = {
     c.Publish: _publish,
     c.PublishPacked: _publish,
     c.Pack: own,
+    MoveClosed: lambda guard, op: guard.write_view(op.view),
     copies.Copy: _create,
     copies.CopyRange: _write_target,
     copies.SetQuota: never,
@@ -258,6 +260,7 @@ NEEDS: dict[type, Need] = {
 
 _HANDLES: dict[type, Callable[[Any], tuple[At, ...]]] = {
     c.Publish: lambda op: () if op.name else (op.parent,),
+    MoveClosed: lambda op: tuple(At(op.view, one[0]) for one in op.files),
     c.SetAttr: lambda op: (op.target,),
     c.ClearRange: lambda op: (op.target,),
     copies.CopyRange: lambda op: (op.source, op.target),

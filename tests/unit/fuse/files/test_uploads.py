@@ -25,6 +25,7 @@ SMALL = BLOCK[:10_000]
 
 
 async def is_in_store(cluster: Cluster, client: AsyncClient, path: str, data: bytes) -> bool:
+    client.core.storage.cache.clear()  # it may have the pack
     gets = cluster.store.calls["get"]
     assert await client.read_bytes(path) == data
     return cluster.store.calls["get"] > gets
@@ -111,6 +112,7 @@ def test_a_move_keeps_later_changes() -> None:
         gate = cluster.store.hold("put")
         for name in b"removed", b"replaced", b"cut", b"patched", b"renamed", b"again":
             await save(fs, name)
+        fs.table.shared.inline.hurry()
         await gate.reached.wait()
         await client.unlink("/removed")
         await client.write_bytes("/replaced", b"new")
@@ -129,6 +131,30 @@ def test_a_move_keeps_later_changes() -> None:
         assert await is_in_store(cluster, client, "/patched", b"new" + SMALL[3:])
         assert await is_in_store(cluster, client, "/other", SMALL)
         assert await is_in_store(cluster, client, "/again", SMALL[::-1])
+
+    run(test)
+
+
+@pytest.mark.parametrize(("since", "puts"), [(0, 2), (99, 6)])
+def test_the_files_of_a_view_share_a_pack(since: int, puts: int, monkeypatch) -> None:
+    monkeypatch.setattr(inline_files, "CLOSED_FILES_FORMAT", since)
+    monkeypatch.setattr(inline_files, "COLLECT_S", 600)
+
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        await client.workspaces.create("/w")
+        tops, files = {"": 1, "/w": (await fs.lookup(ROOT, 1, b"w")).node}, {}
+        for name, data in ("a", SMALL), ("b", bytes(9000)), ("c", SMALL[::-2]):
+            for top, node in tops.items():
+                _, opened = await fs.create(ROOT, node, name.encode(), 0o644, 0, os.O_WRONLY)
+                await write(fs, opened.handle, 0, data)
+                await close(fs, opened.handle)
+                # Another machine changes each file before the next one is closed.
+                await client.patch(f"{top}/{name}", 0, b"new")
+                files[f"{top}/{name}"] = b"new" + data[3:]
+        await fs.table.shared.finish()
+        assert cluster.store.calls["put"] == puts
+        assert await is_in_store(cluster, client, "/w/c", files["/w/c"])
+        assert {path: await client.read_bytes(path) for path in files} == files
 
     run(test)
 

@@ -32,14 +32,16 @@ from nokv.types.commands import (
     Replay,
     ReturnWrites,
 )
-from nokv.types.inline import MoveInline
+from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.results import Done, WritesDelegated
 from nokv.types.shards import SHARD_BITS
 from nokv.types.space import Repack
 from nokv.types.values import At, Caller
 from nokv.types.write_back import GRANTED_INODES_MAX, INODES_MAX, GetWriteBack, WriteBackReply
 
-_NEVER_FENCED = frozenset({*INTERNAL_OPS, ExpireSession, MoveInline, Repack, Replay, ReturnWrites})
+_NEVER_FENCED = frozenset(
+    {*INTERNAL_OPS, ExpireSession, MoveClosed, MoveInline, Repack, Replay, ReturnWrites}
+)
 
 
 def check_delegate(op: DelegateWrites) -> None:

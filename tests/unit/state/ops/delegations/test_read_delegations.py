@@ -327,7 +327,7 @@ RULES = {
     ),
     "flattening passes": Rule(
         StateMachine._apply_one,
-        " and not isinstance(command.op, (Flatten, MoveInline))",
+        " and not isinstance(command.op, _UNNOTICED)",
         "",
         test_a_clone_is_fenced_apart_from_its_origin,
     ),
