@@ -39,6 +39,8 @@ COMMANDS: Final = {
     "index": "index --wait /tree",
     "publish": "publish {folder}/tree /tree",
     "republish": "publish --replace {folder}/tree /tree",
+    "put": "put -rp {folder}/tree /put",
+    "put-again": "put -ru {folder}/tree/. /put",
     "fsck-deep": "fsck --deep --config={config}",
     "get": "get -r /tree {output}/copy",
     "warm": "warm /tree --cache-dir={output}",
@@ -49,7 +51,7 @@ COMMANDS: Final = {
     "import": "import s3://raw/tree /imported --config={config}",
 }
 
-NEEDS: Final = {"restore": "backup", "import": "export"}
+NEEDS: Final = {"restore": "backup", "import": "export", "put-again": "put"}
 
 
 def with_needed(rows: Sequence[str]) -> list[str]:
@@ -127,11 +129,14 @@ async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
             (directory / f"{number}.jpg").write_bytes(os.urandom(SAMPLE_BYTES))
         figures = await _measure_all(bench, ["publish"], cluster, folder)
         figures["publish-state", "MiB"] = state_mib(cluster)
-        if "republish" in rows:
-            figures |= await _measure_all(bench, ["republish"], cluster, folder)
+        uploads = [one for one in rows if one in {"republish", "put", "put-again"}]
+        figures |= await _measure_all(bench, uploads, cluster, folder)
         shutil.rmtree(folder / "tree")
         others = [one for one in rows if (one, "s") not in figures]
         figures |= await _measure_all(bench, others, cluster, folder)
+    if "put-again" in rows:
+        share = figures["put-again", "s"] / figures["put", "s"]
+        figures["put-again-share", "times the first put"] = share
     if "cp" in rows:
         figures["cp-share", "times the publish"] = figures["cp", "s"] / figures["publish", "s"]
     return {key: value for key, value in figures.items() if key[0].startswith(tuple(rows))}

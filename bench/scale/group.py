@@ -17,6 +17,7 @@ SETS: Final = (
     (commands.on_empty_files, 4_000_000, ("index",)),
     (commands.on_samples, 1_000_000, ("publish", "republish", "fsck-deep", "get", "warm", "cp")),
     (commands.on_samples, 200_000, ("export", "import")),
+    (commands.on_samples, 14_500, ("put", "put-again")),
     (packs.run, 1_000_000, ("packs",)),
     (operations.run, 10_000_000, ("operate",)),
 )

@@ -26,6 +26,7 @@ from nokv.errors import (
 )
 from nokv.objects.transfer.upload import Progress
 from nokv.types.commands import Atomic, InnerOp, Link, Rename, Symlink, Unlink
+from nokv.types.reads import DirPage
 from nokv.types.values import At, Attr, FileType
 
 PARALLEL = 8
@@ -40,6 +41,7 @@ class Writer(Reader, Protocol):
     async def mkdir(
         self, path: str, mode: int = ..., *, parents: bool = ..., exist_ok: bool = ...
     ) -> Attr: ...
+    async def read_page(self, path: str, after: bytes, limit: int) -> DirPage: ...
     async def symlink(self, target: str, path: str) -> Attr: ...
     async def copy(
         self, source: str, target: str, *, at: str | None, replace: bool, follow: bool

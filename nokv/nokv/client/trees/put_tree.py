@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import stat
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from nokv.client.entries import file_type
 from nokv.client.files import local_tree, small_file_packs
 from nokv.client.files.damage import KnownDamage
 from nokv.client.files.publish_plan import BATCH_LEVELS
 from nokv.client.paths import Components, child, decode_name
 from nokv.client.scratch import in_pages
+from nokv.client.trees.listed_targets import ListedTargets
 from nokv.client.trees.local_files import LocalFiles, attr_of
 from nokv.client.trees.namespace_target import PARALLEL, IntoNamespace, Writer
 from nokv.client.trees.outcomes import UNDECIDED, Item, Outcome, Report, item_list
-from nokv.client.trees.overwrite_rules import Rules, refuse_same_names
+from nokv.client.trees.overwrite_rules import Rules, decide, refuse_same_names
 from nokv.client.trees.walk import OnStart, look_up
 from nokv.errors import (
     NotFound,
@@ -104,18 +107,45 @@ class PutTree(IntoNamespace):
         unread: list[tuple[Components, OSError]] = []
         found, walk = item_list(), local_tree.walk(top.source, unread.append)
 
-        def paths(below: Components) -> tuple[str, str]:
-            path = b"/".join(below)
-            return child(top.source, os.fsdecode(path)), child(top.target, decode_name(path))
+        plain = str(Path(top.source, "_"))[:-1]  # as `add_file` writes the paths of files
 
-        await asyncio.to_thread(found.extend, (Item(*paths(at), attr_of(one)) for at, one in walk))
+        def paths(below: Components, mode: int = 0) -> tuple[str, str]:
+            name = os.fsdecode(path := b"/".join(below))
+            source = plain + name if stat.S_ISREG(mode) else child(top.source, name)
+            return source, child(top.target, decode_name(path))
+
+        items = (Item(*paths(at, one.st_mode), attr_of(one)) for at, one in walk)
+        await asyncio.to_thread(found.extend, items)
         for below, error in unread:
             self.report.on_outcome(Outcome(*paths(below), FileType.DIRECTORY, "failed", error))
         yield top
+        targets = ListedTargets(self.fs, top.target)
         for page in in_pages(found):
             await asyncio.sleep(0)  # the session needs its heartbeats
+            listed = await targets.find(page) if self.rules.update else {}
             for item in page:
-                yield item
+                there = listed.get(item.target)
+                if there is None or not await self._skip(item, there):
+                    yield item
+
+    async def _skip(self, item: Item, there: Attr) -> bool:
+        """Report an item whose listed target needs no change. Return whether it is one."""
+        verdict = decide(item.attr, there, self.rules, is_local=False)
+        try:
+            if verdict in ("equal", "newer"):
+                is_current = not await self.repairs(item, there)
+            elif verdict == "write" and item.file_type == file_type(there) == FileType.SYMLINK:
+                text = await self.source.readlink(item.source)
+                is_current = text == await self.fs.readlink(item.target)
+            else:
+                is_current = verdict == "merge"
+        except UNDECIDED:
+            raise
+        except OSError:  # the copy reports it for this item alone
+            return False
+        if is_current:
+            self.report.add(item, verdict if verdict in ("equal", "newer") else "done")
+        return is_current
 
     async def make_directory(self, item: Item) -> None:
         """Explain a missing parent."""

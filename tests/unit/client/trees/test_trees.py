@@ -11,7 +11,8 @@ import pytest
 from tests.unit.client.loopback import client, served
 
 from nokv import Client, connect_sync
-from nokv.client import ClientConfig, Outcome
+from nokv.client import ClientConfig, Outcome, scratch
+from nokv.client.trees import listed_targets
 from nokv.client.trees.copy_tree import CopyTree
 from nokv.client.trees.local_files import attr_of
 from nokv.client.trees.outcomes import Item, Report
@@ -232,3 +233,43 @@ def test_files_of_clones_and_hard_links_are_copied_in_batches_too(at):
             assert [await fs.read_bytes(f"/b/{one}") for one in names] == [b"z", b"x", b"x", b"y"]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("way", ["put", "get"])
+def test_an_unchanged_tree_costs_a_listing_for_each_directory(way: str, tmp_path: Path) -> None:
+    directories = ["a", "a/b", "a/b/c", "d"]
+    for directory in directories:
+        for number in range(20):
+            make(tmp_path / directory / str(number), "text")
+
+    async def test() -> None:
+        async with client(1) as (cluster, fs):
+            await fs.put_tree(tmp_path, "/tree", update=True)
+            reads, version, outcomes = cluster.reads, cluster.machine.version, []
+            how = {"update": True, "on_outcome": outcomes.append}
+            if way == "put":
+                await fs.put_tree(f"{tmp_path}/.", "/tree", **how)
+            else:
+                await fs.get_tree("/tree/.", tmp_path, **how)
+            assert cluster.reads - reads <= len(directories) + 5
+            assert cluster.machine.version - version <= 1
+            assert sorted(one.state for one in outcomes) == ["done"] * 5 + ["equal"] * 80
+
+    asyncio.run(test())
+
+
+def test_an_update_over_several_pages(fs: Client, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(scratch, "PAGE_ITEMS", 3)
+    monkeypatch.setattr(listed_targets, "PAGE_MAX", 2)
+    for name in "a/1", "a/2", "a/3", "a/4", "b/5":
+        make(tmp_path / name, "text")
+    fs.put_tree(tmp_path, "/pages", update=True)
+    fs.rename("/pages/b", "/pages/moved")
+    fs.symlink("moved", "/pages/b")
+    for name, what in ("a/0", "new"), ("a/2", "later 9"), ("a/3", "earlier 1"):
+        make(tmp_path / name, what)
+    outcomes: list[Outcome] = []
+    fs.put_tree(f"{tmp_path}/.", "/pages", update=True, on_outcome=outcomes.append)
+    kept = {one.target[-1]: one.state for one in outcomes if one.state != "done"}
+    assert kept == {"1": "equal", "3": "newer", "4": "equal", "b": "failed"}
+    assert [fs.read_text(f"/pages/a/{name}") for name in "023"] == ["new", "later 9", "text"]
