@@ -345,10 +345,17 @@ def _no_cluster_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> Generat
     """Hide the clusters that `nokv up` and the environment name, and the user's disk cache."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data-home")))
-        cache, token = ("NOKV_CACHE_DIR", "NOKV_CACHE_SIZE"), ("NOKV_TOKEN", "NOKV_TOKEN_FILE")
-        for name in ("NOKV_CLUSTER", *cache, *token):
+        patch.setenv("NOKV_CACHE_DIR", "")
+        for name in ("NOKV_CLUSTER", "NOKV_CACHE_SIZE", "NOKV_TOKEN", "NOKV_TOKEN_FILE"):
             patch.delenv(name, raising=False)
         yield
+
+
+@pytest.fixture(autouse=True)
+def _default_cache_remains_off() -> Generator[None]:
+    """A campaign that a test starts in this process removes all variables of NoKV."""
+    yield
+    os.environ.setdefault("NOKV_CACHE_DIR", "")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import compileall
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -57,10 +58,12 @@ class Build(NamedTuple):
         """The environment of its processes."""
         return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, self.folders))}
 
-    def nokv(self, *arguments: str | Path) -> None:
+    def nokv(self, *arguments: str | Path, **variables: str) -> None:
         """Run its command line."""
         command = [sys.executable, "-m", "nokv", *arguments]
-        subprocess.run(command, env=self.environment, stdout=subprocess.DEVNULL, check=True)
+        subprocess.run(
+            command, env=self.environment | variables, stdout=subprocess.DEVNULL, check=True
+        )
 
     @contextmanager
     def cluster(self, directory: Path, nodes: int, endpoint: str = "") -> Iterator[Cluster]:
@@ -81,10 +84,12 @@ class Build(NamedTuple):
 
     @contextmanager
     def mounted(self, addresses: str, directory: Path, *options: str) -> Iterator[Path]:
-        """Mount the whole namespace at a new directory during a block."""
+        """Mount the whole namespace at a new directory during a block, with an empty disk cache."""
         directory.mkdir()
-        self.nokv("mount", addresses, directory, "--daemon", "--log", f"{directory}.log", *options)
+        cache, daemon = f"{directory.absolute()}.cache", ("--daemon", "--log", f"{directory}.log")
+        self.nokv("mount", addresses, directory, *daemon, *options, XDG_CACHE_HOME=cache)
         try:
             yield directory
         finally:
             self.nokv("umount", directory)
+            shutil.rmtree(cache, ignore_errors=True)

@@ -110,7 +110,8 @@ def places(bench: Bench, stack: ExitStack, *options: str, etcd: bool = False) ->
             mount = juicefs.Volume(program, url, server).mounted(folder)
             tops[juicefs.ON_ETCD] = stack.enter_context(mount)
     tops[bench.facts["filesystem"]] = bench.scratch(stack)
-    return Places(tops, [server.directory, path / "juicefs" / "cache"], path / "nokv-0")
+    caches = [path / "juicefs" / "cache", *path.glob("mount-*.cache")]
+    return Places(tops, [server.directory, *caches], path / "nokv-0")
 
 
 def drop_pages(directories: Sequence[Path]) -> None:

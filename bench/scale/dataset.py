@@ -82,7 +82,7 @@ async def run(bench: Bench, row: str) -> list[Line]:
         for turn, column in in_turns(trees, TURNS * bench.repeats, warm_up=0):
             local, names = trees[column], random.Random(turn).sample(samples[column], READS)
             place, option = folder / f"{local.name}-{turn}", f"--snapshot={local.name}"
-            with bench.builds[0].mounted(cluster.addresses, place, option) as top:
+            with bench.builds[0].mounted(cluster.addresses, place, option, "--cache-dir=") as top:
                 for line, value in zip(
                     lines, _read(top, local, names, cluster.folder), strict=True
                 ):

@@ -68,7 +68,7 @@ class System:
         """The share of the run that has passed."""
         for name in [name for name in os.environ if name.startswith(("NOKV_", "AWS_"))]:
             del os.environ[name]
-        os.environ["PYTHONPATH"] = str(STARTUP)
+        os.environ.update(PYTHONPATH=str(STARTUP), NOKV_CACHE_DIR="")
         (folder / "minio").mkdir()
         minio = stack.enter_context(MinIO(folder / "minio", log=logs / "minio.log"))
         os.environ.update(minio.environment, XDG_CACHE_HOME=str(folder / "user-cache"))

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Final
 from nokv.client import AsyncClient
 from nokv.client.inner import Connecting, Core, Options, components
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
+from nokv.default_cache import use_default
 from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, can_record, device_of, record_source
+from nokv.objects.cache.disk import CacheSettings
 from nokv.wire.address import cannot_listen
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
@@ -64,6 +66,7 @@ async def run(
     how: Settings,
     channel: KeeperChannel | None = None,
     alias: str = "",
+    default_cache: CacheSettings | None = None,
 ) -> bool:
     """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT.
 
@@ -77,6 +80,7 @@ async def run(
         how: the settings.
         channel: leads to the keeper; None: the mount ends with this process.
         alias: the source in fstab, which df(1) then shows instead.
+        default_cache: the disk cache, if the volume allows it.
     """
     avoid(directory)
     reuse_blocks()
@@ -88,6 +92,7 @@ async def run(
             if not read_only:
                 await need_format(fs.core)
             how = with_defaults(how, await fs.core.read_volume())
+            await use_default(fs.core, default_cache)
             await fs.core.object_store()  # or programs would lose what they overwrite
             if how.snapshot:
                 top = await find_in_snapshot(fs, how.snapshot, how.subdir)
@@ -132,7 +137,9 @@ async def run(
 
 def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -> str:
     """Return the settings that `take_over` needs."""
-    disk = core.storage.disk
+    disk, cache = core.storage.disk, {"cache_dir": ""}
+    if disk is not None:
+        cache["default_cache" if disk.is_default else "cache_dir"] = str(disk.folder.path.parent)
     fields = how._replace(subdir=os.fsdecode(how.subdir))._asdict()
     later = {name: fields.pop(name) for name in LATER_FIELDS}
     return json.dumps(
@@ -144,7 +151,7 @@ def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -
             "agreed": device.agreed,
             "is_frozen": is_immutable,
             "deadline_s": core.config.deadline_s,
-            "cache_dir": "" if disk is None else os.fspath(disk.folder.path.parent),
+            **cache,
         }
     )
 

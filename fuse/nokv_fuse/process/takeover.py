@@ -12,9 +12,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from nokv.client import AsyncClient, ClientConfig, connect
+from nokv.default_cache import is_suitable
 from nokv.errors import Unavailable
 from nokv.monitoring.http import Answer
 from nokv.mounts import Made
+from nokv.objects.cache.disk import CacheSettings, DiskCache
 from nokv.types.values import At, Caller
 from nokv.wire.secret import TokenFile
 from nokv_fuse.files.memory import reuse_blocks
@@ -127,6 +129,9 @@ async def _inherit(
         message = f"no node of the cluster answered within {limit_s:g} s"
         raise Unavailable(message) from None
     try:
+        if "default_cache" in start and not fs.core.volume.kms_key:
+            cache = CacheSettings(start["default_cache"], None)
+            fs.core.storage.disk = DiskCache(cache, is_suitable)
         if is_reload:  # a program that cannot use the store must not replace one that can
             await fs.core.object_store()
         return fs, await succession.inherit(fs.core, tables, limit_s, is_reload=is_reload)

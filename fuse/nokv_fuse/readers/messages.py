@@ -34,6 +34,7 @@ class Setup(Struct, forbid_unknown_fields=True):
     token: int
     """The id that names a token's entries in the disk cache, and no secret."""
     memory_bytes: int
+    is_default_cache: bool = False
 
 
 class Job(Struct, array_like=True, forbid_unknown_fields=True, gc=False):

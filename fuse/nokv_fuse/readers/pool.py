@@ -80,6 +80,7 @@ class Pool:
             b"" if disk is None else os.fsencode(disk.folder.path.parent),
             core.caller.token,
             share_bytes(count, fs.memory.limit_bytes),
+            disk is not None and disk.is_default,
         )
         self._assignments = Assignments[tuple[Header, Read, Job]](count, is_fixed=is_fixed)
         self._children: dict[int, _Child] = {}

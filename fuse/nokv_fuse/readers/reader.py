@@ -22,6 +22,7 @@ import uvloop
 from msgspec import msgpack
 
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
+from nokv.default_cache import is_suitable
 from nokv.errors import ObjectMissing
 from nokv.objects.cache.disk import QUEUE_BYTES, CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
@@ -66,7 +67,8 @@ class Worker:
         if setup.uses_store:
             self._store = open_store(setup.volume, outcomes=self._outcomes)
         cache_dir = os.fsdecode(setup.cache_dir)
-        self._disk = DiskCache(CacheSettings(cache_dir, None)) if cache_dir else None
+        check = is_suitable if setup.is_default_cache else None
+        self._disk = DiskCache(CacheSettings(cache_dir, None), check) if cache_dir else None
         self._budget = ByteBudget(setup.memory_bytes // (2 if self._disk else 1))
         self._recent = BlockCache(RECENT_BYTES)
         self._readers: dict[int, Reader] = {}

@@ -48,7 +48,7 @@ def add_cache_options(parser: argparse._ActionsContainer) -> None:
         "--cache-dir",
         metavar="DIR",
         help="a local directory that keeps the contents of files, shared with other processes"
-        " (default: NOKV_CACHE_DIR, or no cache)",
+        "; empty: no cache (default: NOKV_CACHE_DIR, or ~/.cache/nokv if volume and disk allow it)",
     )
     parser.add_argument(
         "--cache-size",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_at, add_cache_options, add_flag, set_command
-from nokv.cli.connection import with_reader
+from nokv.cli.connection import default_cache_of, with_reader
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace.put_get_cat import Bar
@@ -26,7 +26,14 @@ def add_warm(parser: argparse.ArgumentParser) -> None:
     add_path(parser, "paths", READ, "a file, or a directory with all below it", "+")
     add_at(parser)
     add_cache_options(parser)
-    set_command(parser, with_reader(_warm))
+    set_command(parser, _warm_cache)
+
+
+def _warm_cache(options: argparse.Namespace) -> int:
+    from nokv.default_cache import use_default
+
+    cache = default_cache_of(options)
+    return with_reader(_warm, lambda fs: use_default(fs.core, cache))(options)
 
 
 async def _warm(fs: ReadHandle, options: argparse.Namespace) -> int:
@@ -66,15 +73,15 @@ def _folder(options: argparse.Namespace) -> CacheFolder:
     from nokv.objects.cache.disk import find_cache, no_cache
     from nokv.objects.cache.files_eviction import CacheFolder
 
-    settings = find_cache(options.cache_dir, options.cache_size)
+    settings = default_cache_of(options) or find_cache(options.cache_dir, options.cache_size)
     if not settings.directory:
         raise no_cache()
     return CacheFolder(*settings)
 
 
 def _status(options: argparse.Namespace) -> int:
-    folder = _folder(options)
-    is_there = os.path.lexists(folder.path) or options.cache_size is not None
+    is_resized, folder = options.cache_size is not None, _folder(options)
+    is_there = os.path.lexists(folder.path) or is_resized
     usage = folder.measure() if is_there else folder.usage
     if not is_there:
         output.note(f"nothing has used a cache in {folder.path.parent} yet")

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from nokv.client.connect import Connecting
     from nokv.client.fs import AsyncClient
     from nokv.client.reads import ReadHandle
+    from nokv.objects.cache.disk import CacheSettings
     from nokv.server.config import NodeConfig, TlsConfig
     from nokv.types.values import Caller
 
@@ -414,10 +415,24 @@ def connect_to(
     )
 
 
-def with_reader(work: Reading) -> Callable[[argparse.Namespace], int]:
+def default_cache_of(options: argparse.Namespace, hidden: str = "") -> CacheSettings | None:
+    """Return `find_default` unless the user has decided. It takes `--cache-size` from `options`."""
+    from nokv.default_cache import find_default, is_default
+
+    if not is_default(options.cache_dir):
+        return None
+    size, options.cache_size = options.cache_size, None
+    return find_default(size, hidden)
+
+
+def with_reader(
+    work: Reading, prepare: Callable[[AsyncClient], Awaitable[None]] | None = None
+) -> Callable[[argparse.Namespace], int]:
     """Return a command function that runs `work` on the live tree, or on the snapshot of --at."""
 
     async def read(fs: AsyncClient, options: argparse.Namespace) -> int:
+        if prepare is not None:
+            await prepare(fs)
         if not options.at:
             return await work(fs, options)
         snapshot = fs.at(options.at)

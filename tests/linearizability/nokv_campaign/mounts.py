@@ -57,7 +57,8 @@ class Mount:
         self._options = ["--wait", str(WAIT_S), *options]
         self._prepare = prepare
         self._started = started
-        self._environ = {**os.environ, **(environ or {})}
+        # The default disk cache would be shared by all mounts, and hide lost objects.
+        self._environ = {**os.environ, "NOKV_CACHE_DIR": "", **(environ or {})}
         self._process: subprocess.Popen[bytes] | None = None
         self._keeper = subprocess.Popen(
             [*TIED, "unshare", "--mount", "sh", "-c", "echo ready; exec cat"],

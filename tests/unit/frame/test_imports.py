@@ -47,9 +47,10 @@ ARROWS: dict[str, set[str]] = {
     "nokv.monitoring": {"nokv.wire"},
     # The mount table of this machine, for the command line and the mount.
     "nokv.mounts": {"nokv.errors"},
+    "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
-    | {"nokv.concurrency", "nokv.mounts"},
+    | {"nokv.concurrency", "nokv.default_cache", "nokv.mounts"},
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
     | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}

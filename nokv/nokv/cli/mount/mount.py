@@ -29,7 +29,7 @@ from nokv.cli.arguments import (
     seconds,
     size_bytes,
 )
-from nokv.cli.connection import connect_to, find_cluster, show_waiting
+from nokv.cli.connection import connect_to, default_cache_of, find_cluster, show_waiting
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import new_path
@@ -286,6 +286,7 @@ def _mount(options: argparse.Namespace) -> int:
     wait_s = options.wait or FOREVER_S
     raise_file_limit()
     limits = limits_of(wait_s, write_back=options.write_back)
+    cache = default_cache_of(options, directory)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
     cluster = find_cluster(options)[0]
     source = f"nokv:{cluster}{options.subdir.rstrip('/')}"
@@ -324,7 +325,7 @@ def _mount(options: argparse.Namespace) -> int:
     _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too
     channel = split(directory, started) if options.binding == "direct" else None
-    if uvloop.run(run(connecting, source, directory, ready, how, channel, options.source)):
+    if uvloop.run(run(connecting, source, directory, ready, how, channel, options.source, cache)):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
     return 0

@@ -15,6 +15,7 @@ from nokv._signals import heeded
 from nokv.cli import mount_paths, output
 from nokv.cli.connection import (
     connect_to,
+    default_cache_of,
     find_cluster,
     own_umask,
     show_waiting,
@@ -111,6 +112,7 @@ def begin(options: argparse.Namespace) -> int:
         options.cluster_id = here.cluster_id
     locate(options)
     place = _place(options.on or "", here)
+    options.default_cache = default_cache_of(options, place.directory)
     show_waiting()
     if options.resume and not options.sandbox:
         options.sandbox = asyncio.run(_is_sandboxed(options))  # unlike uvloop, it leaves no thread
@@ -193,6 +195,7 @@ def _place(on: str, here: mount_paths.Place | None) -> Place:
 
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
+    from nokv.default_cache import use_default
     from nokv_fuse.settings import limits_of
 
     limits = {"umask": own_umask()}
@@ -201,6 +204,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         connect_to(options, options.timeout, limits=limits) as fs,
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,
     ):
+        await use_default(mount.core, options.default_cache)
         await mount.core.object_store()  # or the copy would be of no use
         if options.merge_if_ok and not await fs.core.speaks(MERGE_FORMAT):
             hint = "upgrade all nodes, or use --accept-if-ok"

@@ -55,7 +55,8 @@ class Storage:
         self.cache: Final = cache if cache_bytes else None
         self.prefetched: Final = Prefetched(cache)
         self.hedging: Final = Hedging()
-        self.disk: Final = DiskCache(disk) if disk and disk.directory else None
+        self.disk = DiskCache(disk) if disk and disk.directory else None
+        """Before the first use of the store, a mount may set the default cache."""
         self._given = given
         self._store: ObjectStore | None = None
         self._signed: dict[Router, RetryingSignedStore] = {}

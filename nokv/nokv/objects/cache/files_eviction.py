@@ -78,9 +78,15 @@ class CacheFolder:
     Args:
         directory: an absolute path. It is created when needed.
         limit_bytes: replaces the limit that the folder has recorded; None: keep that one.
+        is_suitable: checks each new folder at the path, which a later mount may have covered.
     """
 
-    def __init__(self, directory: str, limit_bytes: int | None) -> None:
+    def __init__(
+        self,
+        directory: str,
+        limit_bytes: int | None,
+        is_suitable: Callable[[Path], bool] | None = None,
+    ) -> None:
         self.path: Final = Path(directory, f"nokv-{os.geteuid()}")
         self.usage = Usage(limit_bytes or SIZE_DEFAULT)
         """As this process last saw it."""
@@ -89,6 +95,7 @@ class CacheFolder:
         self.token = 0
         """The id of the client's token. Each token has entries of its own."""
         self._limit_bytes = limit_bytes
+        self._is_suitable = is_suitable
         # It is closed only when no thread has this object, so it never names another file.
         self._fd: Final = os.open(os.devnull, os.O_RDONLY)
         weakref.finalize(self, os.close, self._fd)
@@ -328,6 +335,9 @@ class CacheFolder:
 
         The bytes bypass the permissions of their files, and xxh3 does not find forgery.
         """
+        if self._is_suitable and not (self._is_open() or self._is_suitable(self.path)):
+            message = f"the folder {self.path} is not this user's own, on a local disk"
+            raise ConfigError(message, hint="name another cache directory")
         if not os.path.lexists(self.path):
             self.path.mkdir(0o700, parents=True, exist_ok=True)
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -340,6 +350,11 @@ class CacheFolder:
             self._is_trusted = True
         finally:
             os.close(fd)
+
+    def _is_open(self) -> bool:
+        with suppress(OSError):
+            return os.path.samestat(os.lstat(self.path), os.fstat(self._fd))
+        return False
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
