@@ -15,14 +15,16 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
+from nokv.types.delegations import Delegate
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import STATE_FORMAT
+from nokv.types.inline import MoveClosed
 from nokv.types.locks import SetLock
-from nokv.types.reads import GetAttr
+from nokv.types.reads import BodyMap, GetAttr
 from nokv.types.results import Made, Result
 from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
-from nokv.types.values import At, Caller
+from nokv.types.values import At, Caller, ChunkMap, Extent, InodeFlag
 from nokv.types.views import (
     Clone,
     CloneFirst,
@@ -355,3 +357,20 @@ def test_a_copy_from_the_origin_of_a_new_clone(shard: Shard, *, is_atomic: bool)
     copy = Copy(at(b"a", b"f"), At(), b"g", CopyMode.CREATE, 0o666, version)
     ops = CloneFirst(at(b"a"), At(), b"c"), copy
     shard.world.apply([shard.command(op) for op in ([c.Atomic(ops)] if is_atomic else ops)])
+
+
+def test_closed_files_move_only_if_they_are_writable_and_unchanged(shard: Shard) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    chunks, files = (ChunkMap(0, (), (Extent(0, 4, data=b"text"),)),), []
+    modes = {b"r": 4, b"w": 2, b"gone": 6, b"fixed": 6, b"patched": 6, b"plain": 6}
+    for name, mode in modes.items():
+        attr = shard.do(c.Publish(at(), name, c.PublishMode.CREATE, mode, 4, 0, chunks)).value.attr
+        files.append((attr.inode, attr.body, attr.generation, 4))
+        if name == b"patched":
+            shard.do(c.Publish(at(), name, c.PublishMode.PATCH, 0, 4, 0, chunks))
+    shard.do(c.Unlink(at(), b"gone"), c.SetAttr(at(b"fixed"), flags=InodeFlag.IMMUTABLE))
+    upload = shard.do(Delegate(0, 1, 5), c.LeaseUploads(1)).value.first
+    assert not shard.send(MoveClosed(0, tuple(files), upload, bytes(8)), ALICE).code
+    for name in modes.keys() - {b"gone"}:
+        (first,) = shard.world.ask(BodyMap(at(name), 0, 4)).chunks
+        assert first.chunk.is_inline == (name != b"plain")
