@@ -19,6 +19,7 @@ from nokv.types.certificates import (
 )
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
+from nokv.types.delegations import OWN_MAX
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.types.gc import ForgetPins
@@ -258,9 +259,13 @@ class Model:
                 raise Delegated
             if not isinstance(op, MoveInline | MoveClosed):  # the inline bytes remain valid
                 recalled = read_delegations.changed(before, self.state)
+            if command.own is not None:
+                recalled -= read_delegations.passed(before, self.state, command.own)
             if recalled or self.version in self.also_recalled:
                 recalled |= self.also_recalled.get(self.version, set())
                 raise Delegated
+            if command.own is not None:
+                value = read_delegations.finish(step, command.own, op, value)
         except NokvError as error:
             self.state = before
             read_delegations.recall(before, recalled, self.version)
@@ -282,6 +287,9 @@ class Model:
 
     def _execute(self, step: Step, command: c.Command) -> ResultValue:
         op = command.op
+        if command.own is not None and len(command.own.kept + command.own.returned) > OWN_MAX:
+            message = "a command with too many directories of its holder"
+            raise TooLarge(message)
         if isinstance(op, c.Replay):
             replayed = write_back.replay(step, op, command.predicates, _run)
             quotas.require_room(step, step.limited)

@@ -1,7 +1,8 @@
 """Random programs in a namespace whose directories are delegated again and again.
 
 The world acts as holders and leader: it asks for delegations, and repeats a command that was held
-back after it has ended the recalls. What a holder has read must remain true until then.
+back after it has ended the recalls. What a holder has read must remain true until then,
+except that the only holder of a directory may change its contents.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from tests.machine.world import World, content_of, internal, recorded
 
 from nokv.types import commands as c
 from nokv.types import reads as r
-from nokv.types.delegations import Delegate, EndRecalls, GetDelegation
-from nokv.types.formats import DELEGATIONS_FORMAT
+from nokv.types.delegations import Delegate, EndRecalls, GetDelegation, Own
+from nokv.types.formats import DELEGATIONS_FORMAT, OWN_CHANGES_FORMAT
 from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.limits import PAGE_MAX, UINT63_MAX
 from nokv.types.results import Result
@@ -37,6 +38,8 @@ class DelegatingWorld(World):
     def apply(self, commands: list[c.Command], **steps: int) -> list[Result]:
         if self.machine.format >= DELEGATIONS_FORMAT and self.machine.initialised():
             self._delegate()
+        if self.machine.format >= OWN_CHANGES_FORMAT:
+            commands = [msgspec.structs.replace(one, own=self._own()) for one in commands]
         results = self._checked(commands, **steps)
         for number, command in enumerate(commands):
             while results[number].version in self.machine.delegations.blocked:
@@ -45,15 +48,27 @@ class DelegatingWorld(World):
                 [results[number]] = self._checked([command])
         return results
 
+    def _own(self) -> Own | None:
+        """Name most directories for the first holder, also those that it does not have alone."""
+        rows, draw = self.machine.delegations.rows, self._random
+        kept, returned = (tuple(k for k in rows if draw.random() < part) for part in (0.8, 0.2))
+        return draw.choice((None, Own(HOLDERS[0], kept, returned, draw.random() < 0.8)))
+
     def _checked(self, commands: list[c.Command], **steps: int) -> list[Result]:
         results = super().apply(commands, **steps)
+        done = (one.own for one, result in zip(commands, results, strict=True) if not result.code)
+        kept = {key for own in done if own for key in own.kept}
         rows = self.machine.delegations.rows
         have = {key: (frozenset(one.holders) or None, one.recalled) for key, one in rows.items()}
         want = {key: (d.holders, d.recalled) for key, d in self.model.state.delegations.items()}
         assert have == want
         self._memory = {key: one for key, one in self._memory.items() if key in rows}
-        for at, known in self._memory.values():
+        for key, (at, known) in self._memory.items():
             shown = self._read(at)
+            if key in kept and rows[key].holders == (HOLDERS[0],):
+                assert (shown[b"."].view, shown[b"."].inode) == key, f"{at} has moved"
+                self._memory[key] = at, shown
+                continue
             assert shown.keys() == known.keys(), f"the names of {at} have changed"
             if any(isinstance(one.op, MoveInline | MoveClosed) for one in commands):
                 known.update({n: shown[n] for n in known if _is_still_valid(known[n], shown[n])})
@@ -65,7 +80,8 @@ class DelegatingWorld(World):
         forest, draw = self.model.state.forest, self._random
         keys = [key for key, one in forest.inodes.items() if one.is_directory]
         chosen = [key for key in keys if draw.random() < 0.6]
-        self._checked([internal(Delegate(*key, draw.choice(HOLDERS))) for key in chosen])
+        holders = HOLDERS if draw.random() < 0.3 else HOLDERS[:1]
+        self._checked([internal(Delegate(*key, draw.choice(holders))) for key in chosen])
         for key in self.machine.delegations.rows.keys() - self._memory.keys():
             above = reversed(forest.all_ancestors(forest.inodes[key]))
             at = At(path=tuple(name for one in above for _, name in forest.inodes[one].names))

@@ -1,4 +1,4 @@
-"""The requests of a mount with `--cache-metadata`: reads of delegated directories come from memory.
+"""The requests of a mount that caches metadata: reads of delegated directories come from memory.
 
 Each answer is the one that the cluster would give at that moment. So the rest of the mount does not
 know about this memory. Whatever is uncertain, such as an ACL, goes to the cluster.
@@ -14,9 +14,8 @@ import secrets
 from bisect import bisect_right
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar, cast
-
-from msgspec.structs import replace
 
 from nokv.client.inner import (
     BodyView,
@@ -31,16 +30,14 @@ from nokv.client.inner import (
 )
 from nokv.errors import NokvError, NotFound
 from nokv.types.commands import Op, Predicate
-from nokv.types.delegations import LEASE_S, Delegate, DelegationReply, GetDelegation
-from nokv.types.formats import DELEGATIONS_FORMAT
-from nokv.types.limits import CHUNK_BYTES, MAPS_MAX, NAME_BYTES_MAX
+from nokv.types.delegations import LEASE_S, Delegate, DelegationReply, GetDelegation, Own
+from nokv.types.formats import DELEGATIONS_FORMAT, OWN_CHANGES_FORMAT
+from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
 from nokv.types.reads import (
-    UNCOUNTED,
     AttrReply,
     BodyMaps,
     BodyMapsReply,
     BytesReply,
-    DirEntry,
     DirPage,
     Read,
     ReadDir,
@@ -53,9 +50,11 @@ from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.metadata.delegations import Delegations, Grant
 from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS, DirectoryCache, entry_of
+from nokv_fuse.metadata.held_directories import INODE, HeldDirectories
 from nokv_fuse.metadata.listing import read_pages
 from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
-from nokv_fuse.values import HIDDEN, access_of
+from nokv_fuse.metadata.own_changes import Change, OwnChanges
+from nokv_fuse.values import access_of
 
 T = TypeVar("T")
 
@@ -84,7 +83,10 @@ class DelegatedRequests(Requests):
     ) -> None:
         super().__init__(core, options)
         limit = max(1, directories.limit_bytes // GRANT_BYTES)
-        self.delegations: Final = Delegations(secrets.randbits(62) + 1, limit, directories.drop)
+        self.delegations: Final = Delegations(_new_holder(), limit, directories.drop)
+        self._held = HeldDirectories(self.delegations, directories)
+        self._own = OwnChanges(self._held, nodes)
+        core.router.on_command = self._begin_command
         self._on_recall = on_recall
         """Called if others change a directory that programs use, from a version on."""
         self.hits = 0
@@ -138,7 +140,10 @@ class DelegatedRequests(Requests):
                 self._resumed.set()
                 await asyncio.sleep(PAUSE_S)
                 continue
+            if poll.holder != delegations.holder:
+                continue
             now_ns = boot_ns()
+            self._held.note_changes((*place, INODE) for place in reply.directories or ())
             for at in delegations.polled(reply, sent_ns):
                 # Recalls from before a pause are long over.
                 if reply.directories and self._resumed.is_set():
@@ -177,28 +182,30 @@ class DelegatedRequests(Requests):
 
     async def _ask(self, grant: Grant) -> None:
         delegations, at = self.delegations, grant.at
-        request, version = GetDelegation(grant.path, delegations.holder), 0
+        version = 0
         try:
             if not await self._resume():
                 return
             if not delegations.is_current(grant):  # the first poll drops everything
                 grant = delegations.begin(at, grant.path)
+            request, sent = GetDelegation(grant.path, delegations.holder), self._held.tick
             version, reply = await query_version(self.core, self.options, request)
             if not expect(reply, DelegationReply).is_held:
-                op = Delegate(at.view, at.inode, delegations.holder)
+                op = Delegate(at.view, at.inode, request.holder)
                 await self.core.propose(op, (), self.options.deadline_s)
                 version, reply = await query_version(self.core, self.options, request)
-            if delegations.confirm(grant, expect(reply, DelegationReply), version):
+            if self._held.confirm(grant, expect(reply, DelegationReply), version, sent):
                 self._load_if_worth(grant)
         finally:
-            if grant.attr is None and delegations.is_current(grant):
+            if not grant.since and delegations.is_current(grant):
                 delegations.end(at)
                 delegations.back_off(at, boot_ns())
                 if version:
                     self._on_recall(at, version)
 
     def _load_if_worth(self, grant: Grant) -> None:
-        assert grant.attr is not None
+        if grant.attr is None:
+            return
         entries = grant.attr.children
         is_worth = grant.missed * ENTRIES_PER_MISS >= entries and self._directories.has_room(
             entries
@@ -209,38 +216,51 @@ class DelegatedRequests(Requests):
 
     async def _load(self, grant: Grant) -> None:
         """Read a whole directory, and the maps of its files of one chunk, while there is room."""
-        at, directories, names, files = grant.at, self._directories, list[bytes](), list[At]()
+        at, directories, held, files = grant.at, self._directories, self._held, list[At]()
+        first = held.tick
         try:
+            if not held.accepts(grant, first):
+                return
+            directories.begin_order(at)
             async for page in read_pages(super().read, at):
-                if not self.delegations.is_current(grant):
+                if not held.accepts(grant, first):
                     return
                 for one in page.entries:
-                    names.append(one.name)
-                    attr = self._keep(grant, one).attr
+                    attr = one.attr if held.keep_entry(grant, one.name, one, first) else None
                     if attr and one.file_type == _REGULAR and 0 < attr.size <= CHUNK_BYTES:
                         files.append(At(one.view, one.inode))
-            directories.keep_order(at, names)
-            while files and directories.has_room(MAPS_MAX):
+            directories.end_order(at)
+            while files and directories.has_room(MAPS_MAX) and held.accepts(grant, first):
                 reply = await super().read(BodyMaps(tuple(files[:MAPS_MAX])), BodyMapsReply)
-                if not self.delegations.is_current(grant):
-                    return
                 del files[: len(reply.maps)]
                 for found in filter(None, reply.maps):
-                    directories.keep_map(at, found.attr, found.chunks, 0, found.next_chunk)
+                    if held.accepts_file(grant, found.attr, first):
+                        directories.keep_map(at, found.attr, found.chunks, 0, found.next_chunk)
         finally:
             grant.is_loading = False
 
-    def _keep(self, grant: Grant, entry: DirEntry) -> DirEntry:
-        if entry.attr is not None and not _is_covered(grant, entry.attr):
-            entry = replace(entry, attr=None)
-        self._directories.keep_name(grant.at, entry.name, entry)
-        return entry
+    def _keep_reply(self, grant: Grant | None, name: bytes, reply: AttrReply, sent: int) -> None:
+        """Keep the reply about a name in the directory of `grant`, or about a held directory."""
+        held, attr = self._held, reply.attr
+        is_kept = grant and name and held.keep_entry(grant, name, entry_of(name, reply), sent)
+        if grant and is_kept and reply.chunks is not None:
+            self._directories.keep_map(grant.at, attr, reply.chunks)
+        itself = self.delegations.granted(At(attr.view, attr.inode))
+        if itself is not None and held.accepts(itself, sent):
+            held.keep_directory(itself, attr, sent)
 
-    def _keep_reply(self, grant: Grant | None, name: bytes, reply: AttrReply) -> None:
-        if grant is not None and self.delegations.is_current(grant):
-            entry = self._keep(grant, entry_of(name, reply))
-            if entry.attr is not None and reply.chunks is not None:
-                self._directories.keep_map(grant.at, entry.attr, reply.chunks)
+    # ------------------------------------------------------------ the mount's own commands
+
+    def _begin_command(self, op: Op) -> tuple[Own, Callable[[Result | NokvError], None]] | None:
+        change = self._own.begin(op) if self.core.router.format >= OWN_CHANGES_FORMAT else None
+        return change and (change.own, partial(self._end_command, change))
+
+    def _end_command(self, change: Change, outcome: Result | NokvError) -> None:
+        result = outcome if isinstance(outcome, Result) else None
+        self._own.end(change, result, has_lease=self.delegations.has_lease(boot_ns()))
+        if isinstance(outcome, NokvError) and not outcome.refused:
+            # The command may still be applied, and would then recall only other holders.
+            self.delegations.restart(_new_holder())
 
     async def do(
         self,
@@ -249,7 +269,9 @@ class DelegatedRequests(Requests):
         session: Session | None = None,
         predicates: tuple[Predicate, ...] = (),
     ) -> Result:
-        """Run a command. Programs that change a directory mostly continue, so do not ask for it."""
+        """Run a command. If its successors would recall its directory, do not ask for that."""
+        if self.core.router.format >= OWN_CHANGES_FORMAT:
+            return await super().do(op, caller, session, predicates)
         for field in ("parent", "source", "target"):
             if isinstance(at := getattr(op, field, None), At):
                 self.delegations.back_off(at, boot_ns())
@@ -262,37 +284,27 @@ class DelegatedRequests(Requests):
 
     def holds(self, at: At) -> bool:
         """Return whether a directory is certainly where it was when it was delegated."""
-        return self.delegations.granted(at) is not None and self._may_answer()
+        return self._held.settled(at) is not None and self._may_answer()
 
     async def _usable(self, at: At, caller: Caller, mask: int) -> Grant | None:
         """Return the delegation of a directory, if memory may answer this caller now."""
         if self.delegations.granted(at) is None or not (self._may_answer() or await self._resume()):
             return None
-        grant = self.delegations.granted(at)
+        grant = self._held.settled(at)
         is_open = grant and grant.attr and (access_of(grant.attr, caller) or 0) & mask == mask
         return grant if is_open else None
 
     def _named(self, grant: Grant, name: bytes) -> AttrReply | None:
         """Return the attributes of a name; None if they are not cached. Raises NotFound."""
-        entry = self._directories.entry(grant.at, name)
-        if entry is None:
-            is_listed = self._directories.order(grant.at) is not None and name != HIDDEN
-            if (is_listed and len(name) <= NAME_BYTES_MAX) or self._directories.is_absent(
-                grant.at, name
-            ):
-                self.hits += 1
-                raise NotFound
-            return None
-        if entry.file_type == DIRECTORY:
-            below = self.delegations.granted(At(entry.view, entry.inode))
-            return AttrReply(below.attr) if below and below.attr else None
-        if entry.attr is None or entry.hole_bytes == UNCOUNTED:
-            return None
-        return AttrReply(entry.attr, hole_bytes=entry.hole_bytes)
+        try:
+            return self._held.named(grant.at, name)
+        except NotFound:
+            self.hits += 1
+            raise
 
     def _open(self, grant: Grant, attr: Attr) -> OpenBody | None:
         chunks = self._directories.whole_map(grant.at, attr)
-        view = None if chunks is None else BodyView(grant.since, attr, chunks)
+        view = None if chunks is None else BodyView(max(grant.since, attr.version), attr, chunks)
         return view and open_known(self.core, self.options, view)
 
     async def look_up(
@@ -310,16 +322,17 @@ class DelegatedRequests(Requests):
             if access and access & os.R_OK and (body := self._open(grant, attr)) is not None:
                 self.hits += 1
                 return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
+        sent = self._held.tick
         try:
             reply, body = await super().look_up(directory, name, path, caller, with_map=with_map)
         except NotFound:
-            if grant is not None and self.delegations.is_current(grant):
-                self._directories.keep_name(grant.at, name, None)
+            if grant is not None:
+                self._held.keep_entry(grant, name, None, sent)
             raise
         finally:
             if not directory.path:
                 self._missed(directory)
-        self._keep_reply(grant, name, reply)
+        self._keep_reply(grant, name, reply, sent)
         if reply.attr.mode >> 12 == DIRECTORY:
             self._missed(reply.attr)
         return reply, body
@@ -353,16 +366,18 @@ class DelegatedRequests(Requests):
     async def attributes(self, at: At, caller: Caller = ROOT) -> AttrReply:
         """Return what an address leads to. For a directory, `is_original` is unknown."""
         grant = None if at.path else await self._usable(at, caller, 0)
-        if grant is not None and grant.attr is not None:
+        if grant is not None and (reply := self._held.directory(at)) is not None:
             self.hits += 1
-            return AttrReply(grant.attr)
+            return reply
         grant, name, reply = await self._find(at, caller)
         if reply is not None:
             self.hits += 1
             return reply
+        sent = self._held.tick
         reply = await super().attributes(at, caller)
-        if at.path:
-            self._keep_reply(grant, name, reply)
+        self._keep_reply(grant, name, reply, sent)
+        if grant and not name and self._held.accepts_file(grant, reply.attr, sent):
+            self._directories.keep_attributes(grant.at, reply.attr, reply.hole_bytes)
         self._missed_inode(reply.attr)
         return reply
 
@@ -373,9 +388,10 @@ class DelegatedRequests(Requests):
         if grant and known and is_file and (body := self._open(grant, known.attr)) is not None:
             self.hits += 1
             return body
+        sent = self._held.tick
         body = await super().body(at)
-        is_kept = grant and self.delegations.is_current(grant) and _is_covered(grant, body.attr)
-        if grant and is_kept and body.chunks is not None:
+        if grant and body.chunks is not None and self._held.accepts_file(grant, body.attr, sent):
+            self._directories.keep_attributes(grant.at, body.attr, body.size - body.stored_bytes)
             self._directories.keep_map(grant.at, body.attr, body.chunks)
         self._missed_inode(body.attr)
         return body
@@ -389,14 +405,13 @@ class DelegatedRequests(Requests):
         return await super().read(request, kind, caller)
 
     async def _read_dir(self, request: ReadDir, caller: Caller) -> DirPage:
+        """Return a page. The times and counts of its `directory` may be outdated."""
         grant = await self._usable(request.at, caller, os.R_OK)
-        if grant and grant.attr and (order := self._directories.order(grant.at)) is not None:
+        if grant and grant.attr and (order := self._held.order(grant.at)) is not None:
             self.hits += 1
             start = bisect_right(order, request.after)
             names = order[start : start + request.limit]
-            entries = [cast("DirEntry", self._directories.entry(grant.at, name)) for name in names]
-            if not request.plus:
-                entries = [replace(one, attr=None) for one in entries]
+            entries = [self._held.listed(grant.at, name, plus=request.plus) for name in names]
             more, after = start + len(names) < len(order), names[-1] if names else request.after
             return DirPage(tuple(entries), more, grant.attr, after)
         page = await super().read(request, DirPage, caller)
@@ -405,7 +420,7 @@ class DelegatedRequests(Requests):
 
     async def _read_link(self, request: ReadLink, caller: Caller) -> BytesReply:
         grant, _, known = await self._find(request.at, caller)
-        if grant is None or known is None:
+        if grant is None or known is None or request.at.path:
             return await super().read(request, BytesReply, caller)
         link = At(known.attr.view, known.attr.inode)
         if (target := self._directories.value(grant.at, link, b"")) is not None:
@@ -417,7 +432,5 @@ class DelegatedRequests(Requests):
         return reply
 
 
-def _is_covered(grant: Grant, attr: Attr) -> bool:
-    """Return whether a delegation protects the attributes and the map of an inode."""
-    is_file = attr.mode >> 12 != DIRECTORY and attr.nlink == 1
-    return is_file and (attr.view, attr.parent) == (grant.at.view, grant.at.inode)
+def _new_holder() -> int:
+    return secrets.randbits(62) + 1

@@ -1,12 +1,12 @@
 """Which directories the cluster has delegated to this mount, and when their memory may be used.
 
-Nothing changes a delegated directory, not even this mount, until the mount has dropped it or has
-lost its lease. These are step functions: callers pass the time of a clock that runs during suspend.
+Nobody else changes a delegated directory until the mount has dropped it or has lost its lease.
+These are step functions: callers pass the time of a clock that runs during suspend.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -35,9 +35,13 @@ class Grant(Struct, eq=False):
     path: At
     """The address whose names it covers."""
     attr: Attr | None = None
-    """None until the cluster has confirmed it."""
+    """None if the directory's permissions are unknown."""
+    has_times: bool = True
+    """Whether the times and counts in `attr` are current too."""
     since: int = 0
-    """The version of that confirmation. The cached entries are valid from then on."""
+    """The version at which the cluster has confirmed the delegation; 0 until then."""
+    emptied: int = 0
+    """The tick of `HeldDirectories` from which replies may be kept."""
     missed: int = 0
     """A measure of the reads that its whole listing would have saved."""
     is_loading: bool = False
@@ -53,7 +57,7 @@ class Delegations:
     """
 
     def __init__(self, holder: int, limit: int, drop: Callable[[At], None]) -> None:
-        self.holder: Final = holder
+        self.holder = holder
         self.cursor = 0
         """All recalls up to this version were dropped."""
         self._limit = limit
@@ -80,7 +84,16 @@ class Delegations:
         Take it before a read is sent, and keep the reply only if `is_current`.
         """
         grant = self._by_path.get((at.view, at.inode, at.path)) if at.path else self._grants.get(at)
-        return None if grant is None or grant.attr is None else grant
+        return None if grant is None or not grant.since else grant
+
+    def get(self, at: At) -> Grant | None:
+        """Return the delegation of a handle, even if it is not confirmed yet."""
+        return self._grants.get(at)
+
+    def below(self, top: At) -> Iterator[At]:
+        """Yield the directories at and below a whole path."""
+        depth = len(top.path)
+        return (at for at, grant in self._grants.items() if grant.path.path[:depth] == top.path)
 
     def is_current(self, grant: Grant) -> bool:
         """Return whether no recall has ended a delegation."""
@@ -95,7 +108,7 @@ class Delegations:
 
     def missed(self, at: At, weight: int, now_ns: int) -> bool:
         """Count a read about a directory without a grant. Return whether to ask for one."""
-        if self.is_quiet(at, now_ns) or (at in self._grants and self._grants[at].attr is None):
+        if self.is_quiet(at, now_ns) or (at in self._grants and not self._grants[at].since):
             return False
         reads, total = self._misses.pop(at, (0, 0))
         if len(self._misses) >= NOTED_MAX:
@@ -139,6 +152,12 @@ class Delegations:
                 del self._by_path[key]
             self._drop(at)
         return grant is not None
+
+    def restart(self, holder: int) -> None:
+        """Become another holder, without delegations or lease."""
+        self.holder, self._lease_until_ns = holder, 0
+        for at in list(self._grants):
+            self.end(at)
 
     # ------------------------------------------------------------ polls
 

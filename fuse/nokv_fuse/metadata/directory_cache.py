@@ -7,6 +7,7 @@ These are step functions without clock, loop or requests.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -19,9 +20,6 @@ from nokv.types.values import At, Attr, StoredChunk
 
 ITEM_BYTES: Final = 200
 """Python's overhead for a name or a chunk record."""
-
-ORDER_BYTES: Final = 50
-"""The same for a name in the list of all names."""
 
 DIRECTORY_BYTES: Final = 1000
 """The same for a directory."""
@@ -39,8 +37,12 @@ WINDOW: Final = 64
 
 HOLE: Final = StoredChunk((), ())
 
+_ATTRIBUTES: Final = b"/"
+_Part = tuple[int, int, int | bytes]
+
 _encode_into = msgpack.Encoder().encode_into
 _decode_entry = msgpack.Decoder(DirEntry).decode
+_decode_reply = msgpack.Decoder(AttrReply).decode
 _decode_chunk = msgpack.Decoder(StoredChunk).decode
 
 
@@ -61,7 +63,7 @@ class _Directory(Struct, gc=False):
     """Each `DirEntry`; empty if the name is absent."""
     pages: dict[int, Page] = {}
     """By the position of the first name."""
-    contents: dict[tuple[int, int, int | bytes], bytes] = {}
+    contents: dict[_Part, bytes] = {}
     """By view and inode of an entry, and then the index of a chunk or the name of a value."""
     order: list[bytes] | None = None
     """All names, once each of them is in `names`."""
@@ -104,6 +106,10 @@ class DirectoryCache:
         self.n_bytes += n_bytes
         return directories[at]
 
+    def _shrink(self, directory: _Directory, n_bytes: int) -> None:
+        directory.n_bytes -= n_bytes
+        self.n_bytes -= n_bytes
+
     def drop(self, at: At) -> None:
         """Forget everything about a directory."""
         self.n_bytes -= self._directories.pop(at, _UNKNOWN).n_bytes
@@ -122,18 +128,32 @@ class DirectoryCache:
     def keep_name(self, at: At, name: bytes, entry: DirEntry | None) -> None:
         """Cache the entry of a name; None if the name is absent."""
         data = b"" if entry is None else _encode(entry)
-        if self._use(at).names.get(name) != data:
-            self._grow(at, ITEM_BYTES + len(name) + len(data)).names[name] = data
+        if self._use(at).names.get(name) == data:
+            return
+        n_bytes = ITEM_BYTES + len(name)
+        directory = self._grow(at, n_bytes + len(data))
+        if (old := directory.names.get(name)) is not None:
+            self._shrink(directory, n_bytes + len(old))
+        directory.names[name] = data
+        if (order := directory.order) is not None:
+            index = bisect_left(order, name)
+            order[index : index + bool(old)] = [name] * bool(data)
+            if not data:  # the list shows that it is absent
+                del directory.names[name]
+                self._shrink(directory, n_bytes)
 
     def order(self, at: At) -> list[bytes] | None:
         """Return all names of a directory, if `entry` knows each."""
         return self._use(at).order
 
-    def keep_order(self, at: At, names: list[bytes]) -> None:
-        """Note that these are all names, unless some have left the memory already."""
-        directory = self._grow(at, sum([ORDER_BYTES + len(name) for name in names]))
-        if all(map(directory.names.get, names)):
-            directory.order = names
+    def begin_order(self, at: At) -> None:
+        """Note that `keep_name` will get each name of a directory."""
+        self._grow(at, 0).is_requested = True
+
+    def end_order(self, at: At) -> None:
+        """Note that it has got them all, unless some have left the memory already."""
+        if (directory := self._use(at)).is_requested:
+            directory.order = sorted(name for name, data in directory.names.items() if data)
 
     def page(self, at: At, position: int) -> Page | None:
         """Return the page that begins at a position of the listing."""
@@ -184,8 +204,35 @@ class DirectoryCache:
 
     def keep_value(self, at: At, inode: At, name: bytes, data: bytes) -> None:
         """Cache an ACL or the target of a link."""
-        n_bytes = ITEM_BYTES + len(name) + len(data)
-        self._grow(at, n_bytes).contents[inode.view, inode.inode, name] = data
+        self._keep(at, (inode.view, inode.inode, name), data)
+
+    def attributes(self, at: At, inode: Attr | DirEntry) -> AttrReply | None:
+        """Return what `keep_attributes` has got for an entry."""
+        data = self._use(at).contents.get((inode.view, inode.inode, _ATTRIBUTES))
+        return None if data is None else _decode_reply(data)
+
+    def keep_attributes(self, at: At, attr: Attr, hole_bytes: int) -> None:
+        """Cache the attributes of a file apart from its name, so that they can leave alone."""
+        data = _encode(AttrReply(attr, hole_bytes=hole_bytes))
+        self._keep(at, (attr.view, attr.inode, _ATTRIBUTES), data)
+
+    def drop_inode(self, at: At, inode: At | DirEntry) -> None:
+        """Forget the attributes of an entry, its target, and the map that begins at its start."""
+        directory = self._use(at)
+        for part in (_ATTRIBUTES, b""):
+            self._pop(directory, (inode.view, inode.inode, part))
+        index = 0
+        while self._pop(directory, (inode.view, inode.inode, index)):
+            index += 1
+
+    def _keep(self, at: At, key: _Part, data: bytes) -> None:
+        self._pop(self._use(at), key)
+        self._grow(at, ITEM_BYTES + len(data)).contents[key] = data
+
+    def _pop(self, directory: _Directory, key: _Part) -> bool:
+        if (data := directory.contents.pop(key, None)) is not None:
+            self._shrink(directory, ITEM_BYTES + len(data))
+        return data is not None
 
     # ------------------------------------------------------------ whole directories
 

@@ -181,6 +181,8 @@ class Delegation:
     """None: everybody."""
     recalled: int = 0
     """The version of the command that recalled it."""
+    born_ns: int = 0
+    """Cluster time; 0 in earlier state formats."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Read delegations: no command changes what a delegated directory shows."""
+"""Read delegations: only its single holder changes what a delegated directory shows."""
 
 from __future__ import annotations
 
@@ -6,17 +6,21 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from nokv.types.commands import Mkdir, Op
 from nokv.types.delegations import (
     DELEGATIONS_MAX,
     EVICTED,
+    EVICTED_AGE_NS,
     HOLDERS_MAX,
     WAY_MAX,
     Delegate,
     DelegationReply,
     EndRecalls,
     GetDelegation,
+    Own,
 )
-from nokv.types.results import Done
+from nokv.types.formats import OWN_CHANGES_FORMAT
+from nokv.types.results import Done, Made, MadeDelegated, ResultValue
 from nokv.types.values import At, Caller
 from nokv_model.core.access import Resolver, X, require
 from nokv_model.core.body import effective
@@ -34,12 +38,20 @@ def delegate(step: Step, op: Delegate) -> Done:
     if old is not None:
         if not old.recalled and old.holders is not None:
             holders = old.holders | {op.holder}
-            every[directory.key] = Delegation(holders if len(holders) <= HOLDERS_MAX else None)
+            every[directory.key] = replace(
+                old, holders=holders if len(holders) <= HOLDERS_MAX else None
+            )
     elif step.forest.is_shown(directory) and len(_way(step.forest, directory)) <= WAY_MAX:
         if len(every) < DELEGATIONS_MAX:
-            every[directory.key] = Delegation(frozenset({op.holder}))
+            born_ns = step.cluster_ns * (step.state.format >= OWN_CHANGES_FORMAT)
+            every[directory.key] = Delegation(frozenset({op.holder}), born_ns=born_ns)
         elif not any(one.recalled for one in every.values()):
-            recall(step.state, set(list(every)[:EVICTED]), step.version)
+            young = {
+                key
+                for key, one in every.items()
+                if one.born_ns and step.cluster_ns - one.born_ns < EVICTED_AGE_NS
+            }
+            recall(step.state, set(list(every)[:EVICTED]) - young, step.version)
     return Done()
 
 
@@ -77,6 +89,38 @@ def changed(before: State, after: State) -> set[Key]:
         for key in before.delegations
         if not _is_kept(before.forest, after.forest, before.forest.inodes[key])
     }
+
+
+def passed(before: State, after: State, own: Own) -> set[Key]:
+    """Return the directories that the command of a holder may change."""
+    old, new = before.forest, after.forest
+    in_place = {
+        key
+        for key in _alone(before, own).intersection(own.kept, new.inodes)
+        if _way(old, old.inodes[key]) == _way(new, new.inodes[key])
+    }
+    return in_place | _alone(before, own).intersection(own.returned)
+
+
+def finish(step: Step, own: Own, op: Op, value: ResultValue) -> ResultValue:
+    """End what a successful command returns, and delegate the directory that it has made."""
+    every = step.state.delegations
+    for key in _alone(step.state, own).intersection(own.returned):
+        del every[key]
+    if not (own.wants_new and isinstance(op, Mkdir) and isinstance(value, Made)):
+        return value
+    key = value.attr.view, value.attr.inode
+    way = _way(step.forest, step.forest.inodes[key])
+    has_room = len(way) <= WAY_MAX and 2 * len(every) < DELEGATIONS_MAX
+    if not has_room or way[0][0] not in _alone(step.state, own).intersection(own.kept):
+        return value
+    every[key] = Delegation(frozenset({own.holder}), born_ns=step.cluster_ns)
+    return MadeDelegated(value.attr)
+
+
+def _alone(state: State, own: Own) -> set[Key]:
+    every = state.delegations.items()
+    return {key for key, one in every if one.holders == {own.holder} and not one.recalled}
 
 
 def _is_kept(before: Forest, after: Forest, old: Inode) -> bool:

@@ -42,6 +42,8 @@ def fits(command: Command) -> bool:
     op = command.op
     if command.predicates:
         return False
+    if command.own is not None:
+        return False
     if type(op) is Publish:
         return op.publish_mode in _WHOLE and bool(op.name) and len(op.chunks) <= 1
     return type(op) in _NAMING

@@ -15,12 +15,13 @@ from nokv.types.certificates import (
 )
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
-from nokv.types.delegations import Delegate, EndRecalls
+from nokv.types.delegations import Delegate, EndRecalls, Own
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import (
     CTIME_FORMAT,
     ETAG_FORMAT,
     MERGE_FORMAT,
+    OWN_CHANGES_FORMAT,
     TOKEN_CLIENTS_FORMAT,
     UNCHANGED_FORMAT,
     WRITE_BACK_FORMAT,
@@ -1002,3 +1003,4 @@ class Command(Strict, frozen=True):
     caller: Caller
     op: Op
     predicates: tuple[Predicate, ...] = ()
+    own: Annotated[Own | None, since(OWN_CHANGES_FORMAT)] = None

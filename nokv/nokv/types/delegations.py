@@ -1,7 +1,7 @@
 """Read delegations: commands, reads and their limits (docs/reference/rules.md: Delegations).
 
-While a directory is delegated, nothing changes it, so its holders answer from memory. A command
-that would change it waits until the holders have dropped that memory.
+The holders of a delegated directory answer from memory. A command that would change it waits until
+they have dropped that memory, unless it comes from the only holder.
 """
 
 from __future__ import annotations
@@ -23,6 +23,12 @@ DELEGATIONS_MAX: Final = 32_768
 EVICTED: Final = 256
 """How many that are."""
 
+EVICTED_AGE_NS: Final = 600 * 10**9
+"""Younger delegations are not evicted, because a fleet would otherwise evict constantly."""
+
+OWN_MAX: Final = 256
+"""Directories in one `Own`."""
+
 WAY_MAX: Final = 64
 """Names on the way to a delegated directory."""
 
@@ -30,7 +36,25 @@ LEASE_S: Final = 1.75
 """How long a holder may use its memory after it sent a poll that the leader then answered."""
 
 QUIET_S: Final = 5.0
-"""How long a recalled directory is not delegated again."""
+"""How long a recalled directory is not delegated again. Each further recall doubles that."""
+
+QUIET_MAX_S: Final = 300.0
+"""The longest such time. If no recall follows it for so long, the next one is QUIET_S again."""
+
+
+class Own(Strict, frozen=True):
+    """The directories whose holder sends a command, and corrects its own memory afterwards.
+
+    A directory counts only if it has no other holder, and is not recalled.
+    """
+
+    holder: int
+    kept: tuple[Place, ...] = ()
+    """The command may change these, but not the names that lead to them."""
+    returned: tuple[Place, ...] = ()
+    """It may also move or remove these. Their delegations end if it succeeds."""
+    wants_new: bool = False
+    """A `Mkdir` in a kept directory delegates the new one, while there is much room."""
 
 
 class Delegate(Strict, frozen=True, tag=91):

@@ -30,6 +30,10 @@ class Made(Lenient, frozen=True, tag=2):
     attr: Attr
 
 
+class MadeDelegated(Made, frozen=True, tag=48):
+    """A new directory, which is delegated to the holder in `Command.own`."""
+
+
 class MadeMany(Lenient, frozen=True, tag=3):
     """New files, with inodes `first` to `first + count - 1` in the order of the names."""
 
@@ -143,6 +147,7 @@ ResultValue = (
     | Replayed
     | Merged
     | ScopeMade
+    | MadeDelegated
 )
 
 

@@ -43,6 +43,7 @@ SMALL = {
     "nokv_fuse.files.quotas": {"DIRECTORIES_MAX": 16},
     "nokv_fuse.handover.ledger": {"SLACK_BYTES": 64 << 10},
     "nokv_fuse.metadata.cache": {"NAMES_MAX": 100},
+    "nokv_fuse.metadata.held_directories": {"CHANGED_MAX": 64},
     "nokv_fuse.metadata.delegations": {"NOTED_MAX": 32},
     "nokv_fuse.metadata.nodes": {"KNOWN_MAX": 100, "BATCH": 10},
 }

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from nokv.client.cluster.confine import confine
-from nokv.client.cluster.node_routing import Router, backoff_s, in_shard
+from nokv.client.cluster.node_routing import Router, Settled, backoff_s, in_shard
 from nokv.errors import (
     DeadlineExceeded,
     NokvError,
@@ -65,8 +65,6 @@ SWEEP_S: Final = 0.1
 AGAIN: Final = (NotLeader, NotReady, Overloaded, WindowFull, Unavailable, DeadlineExceeded)
 """Errors after which another attempt may succeed."""
 
-Settled = Callable[[Result | NokvError], None]
-
 
 class Call:
     """A command without a known outcome."""
@@ -105,7 +103,7 @@ class Call:
         """The last refusal."""
         self.queued = True
         """Whether it waits to be sent (again)."""
-        self.on_settled: Settled | None = None
+        self.on_settled: tuple[Settled | None, ...] = ()
         """Called once, when the outcome is certain."""
         self.settled: asyncio.Future[None] | None = None
         """For `abandoned_settled`."""
@@ -230,7 +228,8 @@ class CommandStream:
         assert self._next_seq - self.acked <= RESULT_WINDOW, "the caller must wait for room first"
         if root := self._router.root:
             op, predicates = confine(op, root), confine(predicates, root)
-        seq = self._next_seq
+        seq, on_command = self._next_seq, self._router.on_command
+        own, holder_settled = (on_command and on_command(op)) or (None, None)
         command = Command(
             COMMAND_FORMAT,
             self.session,
@@ -239,17 +238,20 @@ class CommandStream:
             self.caller if caller is None else caller,
             op,
             predicates,
+            own,
         )
         # Once all members know every field, finding out which ones are used is a waste of time.
         is_current = self._router.format >= STATE_FORMAT
         data = command_codec.encode(command) if is_current else encode_command(command)
         if len(data) > COMMAND_BYTES_MAX:
             message = f"the command has {len(data)} bytes; the limit is {COMMAND_BYTES_MAX}"
+            if holder_settled is not None:
+                holder_settled(TooLarge(message))
             raise TooLarge(message)
         self._next_seq = seq + 1
         answer: asyncio.Future[Result] = self._loop.create_future()
         call = Call(seq, data, answer, self._loop.time() + timeout_s)
-        call.on_settled = on_settled
+        call.on_settled = holder_settled, on_settled
         self._open[seq] = call
         self._open_bytes += len(data)
         self._outbox.append(call)
@@ -431,8 +433,8 @@ class CommandStream:
                 call.answer.set_exception(outcome)
             else:
                 call.answer.set_result(outcome)
-        if call.on_settled is not None:
-            call.on_settled(outcome)
+        for on_settled in filter(None, call.on_settled):
+            on_settled(outcome)
         if call.settled is not None:
             call.settled.set_result(None)
         if self._waiting:

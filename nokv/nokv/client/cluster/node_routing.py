@@ -38,8 +38,11 @@ from nokv.errors import (
     Unavailable,
     WrongCluster,
 )
+from nokv.types.commands import Op
+from nokv.types.delegations import Own
 from nokv.types.formats import NEWS_FORMAT
 from nokv.types.reads import GetVolume, VolumeReply
+from nokv.types.results import Result
 from nokv.types.values import Caller
 from nokv.wire.address import parse_address
 from nokv.wire.codec import expect
@@ -148,6 +151,9 @@ def in_shard(shard: int, error: NokvError) -> NokvError:
     return error
 
 
+Settled = Callable[[Result | NokvError], None]
+
+
 class Router:
     """The connections to one cluster. Use it from one event loop.
 
@@ -180,6 +186,8 @@ class Router:
         """The volume record; None until a node has returned it."""
         self.on_leader: Callable[[], None] | None = None
         """Called when a leader has been found."""
+        self.on_command: Callable[[Op], tuple[Own, Settled] | None] | None = None
+        """For a holder of delegations: returns `Command.own`, and what receives the outcome."""
         self.format = 1
         """The newest state format that a node reported. A cluster's format never decreases."""
         self.sharded = False

@@ -10,6 +10,7 @@ ends when it returns the delegation, or when its session ends.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -21,7 +22,15 @@ from nokv.server.shard.lock_waits import Caller
 from nokv.state.machine import StateMachine
 from nokv.state.store.delegations import EVERYTHING, Blocked, Recall
 from nokv.types.commands import Op
-from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
+from nokv.types.delegations import (
+    DELEGATIONS_MAX,
+    LEASE_S,
+    QUIET_MAX_S,
+    QUIET_S,
+    Delegate,
+    EndRecalls,
+    Place,
+)
 from nokv.types.values import Caller as User
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
@@ -101,8 +110,8 @@ class Recalls:
         """At least the values of `_fenced`."""
         self._claims: Counter[Place | bytes] = Counter()
         """Those of all commands in `_held`."""
-        self._quiet: OrderedDict[Place, float] = OrderedDict()
-        """Recalled directories, and until when they are not delegated again."""
+        self._quiet: OrderedDict[Place, tuple[float, float]] = OrderedDict()
+        """Recalled directories: until when they are not delegated again, and how long that is."""
         self.polls_total = 0
         self.recalls_total = 0
         self.held_total = 0
@@ -153,8 +162,11 @@ class Recalls:
         """
         if not isinstance(op, Delegate):
             self._release_fenced()  # the last holder may be back before the end of the entry
-        elif (place := (op.view, op.inode)) in self._quiet or self._is_claimed(place):
+        elif self._is_quiet(place := (op.view, op.inode)) or self._is_claimed(place):
             raise Delegated("others may be changing this directory, so it is not delegated now")
+
+    def _is_quiet(self, place: Place) -> bool:
+        return place in self._quiet and self._now_s() < self._quiet[place][0]
 
     def _is_claimed(self, place: Place) -> bool:
         claims = self._machine.claims_of(place) if self._claims else ()
@@ -279,8 +291,9 @@ class Recalls:
         for holder in holders:
             self._answer(holder)
         for place in recall.places:
-            self._quiet[place] = now_s + QUIET_S
-            self._quiet.move_to_end(place)
+            until_s, length_s = self._quiet.pop(place, (-math.inf, 0.0))
+            length_s = min(2 * length_s, QUIET_MAX_S) if now_s < until_s + QUIET_MAX_S else QUIET_S
+            self._quiet[place] = now_s + length_s, length_s
         return now_s + GRANTED_S, holders
 
     def _end_finished(self) -> None:
@@ -307,8 +320,8 @@ class Recalls:
             self._answer(holder)
         while leases and leases[holder := next(iter(leases))].until_s <= now_s:
             self._end_lease(holder)
-        quiet = self._quiet
-        while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values())) <= now_s):
+        quiet, old_s = self._quiet, now_s - QUIET_MAX_S
+        while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values()))[0] <= old_s):
             quiet.popitem(last=False)
         self.applied()
         self._end_finished()

@@ -15,7 +15,7 @@ from typing import Annotated, ClassVar, TypeVar
 import msgspec
 from xxhash import xxh3_64_digest
 
-from nokv.types.formats import CHUNK_SUM_FORMAT, FIRST_STATE_FORMAT, since
+from nokv.types.formats import CHUNK_SUM_FORMAT, FIRST_STATE_FORMAT, OWN_CHANGES_FORMAT, since
 from nokv.types.logs import FullRecord
 from nokv.types.merges import Region
 from nokv.types.sources import Source
@@ -319,6 +319,8 @@ class Delegation(Strict, frozen=True):
     """The DENTRY keys of the names that lead to it from the root."""
     recalled: int = 0
     """The version of the command that recalled it, or 0."""
+    born_ns: Annotated[int, since(OWN_CHANGES_FORMAT)] = 0
+    """Cluster time."""
 
 
 class Nested(Strict, frozen=True):

@@ -1,4 +1,4 @@
-"""A mount with `--cache-metadata` answers as the cluster would, and learns of changes at once."""
+"""A mount that caches metadata answers as the cluster would, and learns of changes at once."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from tests.unit.client.loopback import Cluster, client
 from tests.unit.rules import Rule
 
 from nokv.client import AsyncClient
-from nokv.errors import Delegated, NokvError
+from nokv.errors import Delegated, NokvError, OutcomeUnknown
 from nokv.server.shard.delegation_recalls import Recalls
+from nokv.types import commands as c
 from nokv.types.delegations import LEASE_S, QUIET_S, GetDelegation
 from nokv.types.reads import (
     BodyMap,
@@ -31,6 +32,7 @@ from nokv.types.reads import (
     ReadLink,
 )
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
+from nokv.wire.codec import decode_command
 from nokv.wire.rpc import PollRecalls, Query, QueryReply
 from nokv_fuse import values
 from nokv_fuse.cluster import ROOT, Requests
@@ -40,6 +42,7 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import delegated_reads
 from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.metadata.delegations import IDLE_NS, Delegations
+from nokv_fuse.metadata.held_directories import HeldDirectories
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.values import Who
 
@@ -390,6 +393,48 @@ def test_a_reply_that_crosses_a_recall_is_not_kept(name: str) -> None:
     run(crossing, name)
 
 
+# ---------------------------------------------------------------- the mount's own commands
+
+
+@with_world
+async def test_a_lone_mount_recalls_nothing(world: World) -> None:
+    fs, who = world.fs, Who(0, 0, 1)
+    await world.delegate(At())
+    reads = world.cluster.reads
+    outer = (await fs.mkdir(who, 1, b"a", 0o755, 0)).node
+    inner = (await fs.mkdir(who, outer, b"b", 0o755, 0)).node
+    with pytest.raises(FileNotFoundError):
+        await fs.lookup(who, inner, b"c")
+    await fs.symlink(who, inner, b"c", b"target")
+    await fs.lookup(who, inner, b"c")
+    assert world.cluster.reads == reads
+    await fs.rename(who, inner, b"c", outer, b"d", 0)
+    await fs.rmdir(who, outer, b"b")
+    await fs.mkdir(who, outer, b"e", 0o755, 0)
+    await fs.rename(who, 1, b"a", 1, b"b", 0)
+    assert len(world.cluster.machine.delegations.rows) == 1
+    assert world.recalls.recalls_total == 0
+    await world.cached.attributes(At())
+    await compare(world)
+
+
+@with_world
+async def test_a_command_without_an_outcome(world: World) -> None:
+    await world.delegate(At())
+    stream, sent = world.cached.core.session_now.stream, asyncio.Queue()
+    with mock.patch.object(stream, "_deliver", lambda _, batch: sent.put_nowait(batch[0])):
+        lost = stream.submit(c.Mkdir(At(), b"a", 0o755), timeout_s=PATIENCE_S)
+        stream._settle(late := await sent.get(), OutcomeUnknown())
+    assert lost.exception()
+    world.wait(2 * LEASE_S)
+    await warm(world)
+    world.other.core.router.on_command = lambda _: (decode_command(late.data).own, never)
+    await world.other.mkdir("/a")
+    while not world.cached._may_answer():
+        await world.plain.attributes(At())
+    await compare(world, (ROOT,))
+
+
 # ---------------------------------------------------------------- changes reach the kernel
 
 
@@ -432,18 +477,16 @@ CURRENT = "self.delegations.is_current(grant)"
 NO_LEASE = test_without_a_lease_memory_does_not_answer
 RULES = {
     "crossed grant": Rule(Delegations.confirm, "self.is_current(grant)", "True", crosses("grant")),
-    "crossed name": Rule(R._keep_reply, CURRENT, "True", crosses("name")),
-    "crossed absent name": Rule(R.look_up, CURRENT, "True", crosses("absent name")),
-    "crossed map": Rule(R.body, CURRENT, "True", crosses("map")),
-    "crossed link": Rule(R._read_link, CURRENT, "True", crosses("link")),
-    "crossed listing": Rule(
-        R._load,
-        "return\n                for one",
-        "pass\n                for one",
-        crosses("listing"),
+    "crossed name": Rule(HeldDirectories.accepts, CURRENT, "True", crosses("name")),
+    "crossed map": Rule(
+        R.body, "self._held.accepts_file(grant, body.attr, sent)", "1", crosses("map")
     ),
+    "crossed link": Rule(R._read_link, CURRENT, "True", crosses("link")),
     "crossed maps": Rule(
-        R._load, "return\n                del", "pass\n                del", crosses("maps")
+        R._load, "held.accepts_file(grant, found.attr, first)", "1", crosses("maps")
+    ),
+    "unknown outcome": Rule(
+        R._end_command, "not outcome.refused", "False", test_a_command_without_an_outcome
     ),
     "recall drops memory": Rule(Delegations.end, "self._drop(at)", "pass", crosses("name")),
     "answers need a lease": Rule(R._usable, "self._may_answer() or", "True or", NO_LEASE),
@@ -455,9 +498,9 @@ RULES = {
     "further groups": Rule(values.access_of, "*caller.groups", "", test_permissions),
     "ACLs": Rule(values.access_of, "attr.acls &", "0 &", test_permissions),
     "files of one name": Rule(
-        R._keep,
-        "not _is_covered(grant, entry.attr)",
-        "False",
+        HeldDirectories.accepts_file,
+        "is_covered and ",
+        "",
         test_a_file_with_two_names_changes_without_a_recall_of_each,
     ),
     "path of the grant": Rule(

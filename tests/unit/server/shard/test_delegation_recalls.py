@@ -335,6 +335,21 @@ def test_readers_cannot_starve_a_writer() -> None:
     world.recalls.check(recalled)
 
 
+def test_each_recall_doubles_the_quiet_time_until_the_directory_calms_down() -> None:
+    world, at = settled()
+    ask = Delegate(at.view, at.inode, 1)
+    for quiet_s, calm_s in ((5, 0), (10, 0), (20, 0), (30, 30), (5, 0)):
+        with mock.patch.object(leader, "QUIET_MAX_S", 30):
+            world.change(at)
+            world.run(quiet_s - 1)
+            with pytest.raises(Delegated):
+                world.recalls.check(ask)
+            world.run(2)
+            world.recalls.check(ask)
+            world.run(calm_s)
+            world.shard.do(ask)
+
+
 def test_the_leader_is_bounded() -> None:
     world, at = settled()
     cursor = world.shard.machine.version
@@ -408,7 +423,7 @@ RULES = {
     "cursor from the future": Rule(
         Recalls._news, "> self._machine.version", "< 0", test_the_leader_is_bounded
     ),
-    "no grant after a recall": Rule(Recalls.check, "in self._quiet", "in ()", STARVES),
+    "no grant after a recall": Rule(Recalls._is_quiet, "in self._quiet", "in ()", STARVES),
     "lease expires": Rule(Delegations.has_lease, "now_ns <", "0 <", simulations),
     "lease counts from sending": Rule(
         Delegations.polled, "sent_ns +", "10**9 + sent_ns +", simulations

@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import InvalidArgument, NokvError
+from nokv.errors import InvalidArgument, NokvError, TooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import (
     Context,
@@ -30,19 +30,24 @@ from nokv.state.store.records import Delegation, body_of, decode_inode, is_white
 from nokv.state.store.txn import Txn
 from nokv.state.tree.permissions import X, need
 from nokv.state.tree.resolve import resolve_parent
+from nokv.types.commands import Mkdir, Op
 from nokv.types.delegations import (
     DELEGATIONS_MAX,
     EVICTED,
+    EVICTED_AGE_NS,
     HOLDERS_MAX,
+    OWN_MAX,
     WAY_MAX,
     Delegate,
     DelegationReply,
     EndRecalls,
     GetDelegation,
+    Own,
     Place,
 )
+from nokv.types.formats import OWN_CHANGES_FORMAT
 from nokv.types.limits import UINT63_MAX
-from nokv.types.results import Done
+from nokv.types.results import Done, Made, MadeDelegated, ResultValue
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller
 
 
@@ -66,10 +71,22 @@ def delegate(ctx: Context, op: Delegate) -> Done:
     elif (way := _way_to(txn, *place)) is None:
         pass
     elif len(rows) < DELEGATIONS_MAX:
-        _store(txn, place, Delegation(txn.version, (op.holder,), way))
-    elif not txn.delegations.recalls:
-        _recall(txn, list(islice(rows, EVICTED)))
+        _grant(txn, place, op.holder, way)
+    elif not txn.delegations.recalls and (oldest := _evictable(txn)):
+        _recall(txn, oldest)
     return Done()
+
+
+def _grant(txn: Txn, place: Place, holder: int, way: tuple[bytes, ...]) -> None:
+    born_ns = txn.counters.cluster_ns if txn.counters.format >= OWN_CHANGES_FORMAT else 0
+    _store(txn, place, Delegation(txn.version, (holder,), way, born_ns=born_ns))
+
+
+def _evictable(txn: Txn) -> list[Place]:
+    """Return the oldest delegations. Those of earlier state formats have no age that protects."""
+    before_ns = max(0, txn.counters.cluster_ns - EVICTED_AGE_NS)
+    oldest = islice(txn.delegations.rows.items(), EVICTED)
+    return [place for place, row in oldest if row.born_ns <= before_ns]
 
 
 def _has(row: Delegation, holder: int) -> bool:
@@ -96,6 +113,11 @@ def _store(txn: Txn, place: Place, row: Delegation) -> None:
     txn.delegations.put(place, row)
 
 
+def _delete(txn: Txn, place: Place) -> None:
+    txn.delete_row(Family.META, keys.delegation(*place))
+    txn.delegations.remove(place)
+
+
 def _recall(txn: Txn, places: list[Place]) -> None:
     for place in places:
         _store(txn, place, replace(txn.delegations.rows[place], recalled=txn.version))
@@ -108,8 +130,7 @@ def end_recalls(ctx: Context, op: EndRecalls) -> Done:
     for version in op.versions:
         recall = delegations.recalls.pop(version, None)
         for place in recall.places if recall else ():
-            ctx.txn.delete_row(Family.META, keys.delegation(*place))
-            delegations.remove(place)
+            _delete(ctx.txn, place)
     return Done()
 
 
@@ -130,19 +151,54 @@ def get_delegation(txn: Txn, caller: Caller, request: GetDelegation) -> Delegati
     return DelegationReply(attr, is_straight)
 
 
+# ---------------------------------------------------------------- a holder's own commands
+
+
+def check_own(own: Own) -> None:
+    """Raise TooLarge if a command names too many directories as its own."""
+    if (count := len(own.kept) + len(own.returned)) > OWN_MAX:
+        message = f"a command names {count} delegated directories; the limit is {OWN_MAX}"
+        raise TooLarge(message)
+
+
+def _held_alone(txn: Txn, holder: int, places: tuple[Place, ...]) -> set[Place]:
+    rows = txn.delegations.rows
+    return {
+        place
+        for place in places
+        if (row := rows.get(place)) and row.holders == (holder,) and not row.recalled
+    }
+
+
+def finish_own(txn: Txn, own: Own, op: Op, value: ResultValue) -> ResultValue:
+    """End and grant the delegations of a command that has passed the fence. Return its result."""
+    for place in sorted(_held_alone(txn, own.holder, own.returned)):
+        _delete(txn, place)
+    if own.wants_new and type(op) is Mkdir and len(txn.delegations.rows) < DELEGATIONS_MAX // 2:
+        assert isinstance(value, Made)
+        attr = value.attr
+        is_kept = (attr.view, attr.parent) in _held_alone(txn, own.holder, own.kept)
+        if is_kept and (way := _way_to(txn, attr.view, attr.inode)):
+            _grant(txn, (attr.view, attr.inode), own.holder, way)
+            return MadeDelegated(attr)
+    return value
+
+
 # ---------------------------------------------------------------- the fence
 
 
-def fenced(txn: Txn) -> set[Place]:
-    """Return the delegated directories that the writes since the last merge would change.
+def fenced(txn: Txn, own: Own | None = None) -> set[Place]:
+    """Return the delegated directories that hold back the writes since the last merge.
 
     It looks at records, not at events: links and quotas change attributes without an event there.
     """
     delegations = txn.delegations
     places = {place for place in _directories_of_writes(txn) if place in delegations.rows}
+    if own is not None:
+        places -= _held_alone(txn, own.holder, own.kept)
     for key in txn.written(Family.DENTRY):
         places.update(delegations.behind.get(key, ()))
-    return places
+    return places if own is None else places - _held_alone(txn, own.holder, own.returned)
 
 
 def _directories_of_writes(txn: Txn) -> Iterator[Place]:

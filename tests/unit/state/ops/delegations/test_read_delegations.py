@@ -7,6 +7,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from tests.unit.rules import Rule
 from tests.unit.state.files import inline, stored
 from tests.unit.state.ops.contents.test_compact import reading
@@ -20,6 +21,7 @@ from nokv.errors import (
     NotFound,
     PermissionDenied,
     Stale,
+    TooLarge,
 )
 from nokv.state import series
 from nokv.state.machine import StateMachine
@@ -29,14 +31,18 @@ from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
 from nokv.types.delegations import (
+    EVICTED_AGE_NS,
     HOLDERS_MAX,
+    OWN_MAX,
     WAY_MAX,
     Delegate,
     DelegationReply,
     EndRecalls,
     GetDelegation,
+    Own,
     Place,
 )
+from nokv.types.results import MadeDelegated, Result
 from nokv.types.trash import ExpireTrash, Trash
 from nokv.types.values import At
 from nokv.types.views import Clone, Flatten, Rollback, SnapshotCreate
@@ -273,6 +279,9 @@ def test_at_the_limit_the_oldest_are_recalled_also_after_a_restart() -> None:
             shard = namespace()
             places = [delegate(shard, path) for path in ("o", "b", "a/d", "a")]
             delegate(shard, "o", 8)
+            delegate(shard, "")
+            assert not recalled(shard)
+            shard.cluster_ns += EVICTED_AGE_NS
             for _ in range(2):
                 if restarts:
                     shard.machine = StateMachine(shard.kv)
@@ -283,6 +292,39 @@ def test_at_the_limit_the_oldest_are_recalled_also_after_a_restart() -> None:
             end_recalls(shard)
             delegate(shard, "")
             assert is_held(shard, "")
+
+
+def as_holder(shard: Views, op: c.Op, kept=(), returned=()) -> Result:
+    own = Own(HOLDER, kept, returned, wants_new=True)
+    return shard.entry(replace(shard.command(op), own=own))[0]
+
+
+def test_only_the_single_holder_passes_and_only_where_it_has_said_so() -> None:
+    shard = namespace()
+    a, d, e, b, o = (delegate(shard, path) for path in ("a", "a/d", "a/d/e", "b", "o"))
+    delegate(shard, "b", 8)
+    assert not as_holder(shard, c.Create(at("a"), b"new", 0o644), (a,)).code
+    assert as_holder(shard, c.Rmdir(at("a"), b"d"), (a,), (d,)).code
+    assert is_held(shard, "a/d")
+    move = c.Rename(at("a"), b"d", at("b"), b"d")
+    assert as_holder(shard, move, (a,) * OWN_MAX, (d,)).code == TooLarge.code
+    assert as_holder(shard, move, (a, b, e), (d,)).code == Delegated.code
+    assert as_holder(shard, c.Create(at("o"), b"new", 0o644), (a,)).code == Delegated.code
+    assert recalled(shard) == {b, e, o}
+    end_recalls(shard)
+    assert not as_holder(shard, move, (a, b, e), (d,)).code
+    assert list(StateMachine(shard.kv).delegations.rows) == [a]
+
+
+def test_mkdir_delegates_below_a_kept_directory_until_the_table_is_half_full() -> None:
+    shard = namespace()
+    kept = delegate(shard, "a"), place(shard, "b")
+    with mock.patch.object(read_delegations, "DELEGATIONS_MAX", 4):
+        for parent, name, is_granted in (("b", "1", False), ("a", "2", True), ("a", "3", False)):
+            made = as_holder(shard, c.Mkdir(at(parent), name.encode(), 0o755), kept).value
+            assert (
+                isinstance(made, MadeDelegated) == is_held(shard, f"{parent}/{name}") == is_granted
+            )
 
 
 def test_a_restart_keeps_the_fence_and_forgets_the_log() -> None:
