@@ -253,7 +253,7 @@ class DelegatedRequests(Requests):
 
     def _begin_command(self, op: Op) -> tuple[Own, Callable[[Result | NokvError], None]] | None:
         change = self._own.begin(op) if self.core.router.format >= OWN_CHANGES_FORMAT else None
-        return change and (change.own, partial(self._end_command, change))
+        return None if change is None else (change.own, partial(self._end_command, change))
 
     def _end_command(self, change: Change, outcome: Result | NokvError) -> None:
         result = outcome if isinstance(outcome, Result) else None

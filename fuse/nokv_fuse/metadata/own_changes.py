@@ -19,7 +19,6 @@ from nokv.types.reads import AttrReply, DirEntry
 from nokv.types.results import AtomicDone, Done, MadeDelegated, Result
 from nokv.types.values import At, Attr, FileType
 from nokv_fuse.metadata.delegations import Grant
-from nokv_fuse.metadata.directory_cache import entry_of
 from nokv_fuse.metadata.held_directories import LISTING, HeldDirectories, Key, key_of
 from nokv_fuse.metadata.nodes import Nodes
 
@@ -135,15 +134,15 @@ class OwnChanges:
 
     def _apply(self, grant: Grant, change: Change, attr: Attr | None) -> None:
         held, cache, at, sent = self._held, self._held.cache, grant.at, change.sent
-        hole_bytes = attr and _hole_bytes(change.op, attr, cache.attributes(at, attr))
+        hole_bytes = _hole_bytes(change.op, attr, cache.attributes(at, attr)) if attr else None
         for inode in change.inodes:
             cache.drop_inode(at, inode)
         for index, (parent, name) in enumerate(change.names):
             if parent == at:
                 if (old := cache.entry(at, name)) is not None:
                     cache.drop_inode(at, old)
-                new = change.moved if index else attr and entry_of(name, AttrReply(attr))
-                held.keep_entry(grant, name, new and replace(new, attr=None), sent)
+                made = DirEntry(name, attr.inode, attr.mode >> 12, attr.view) if attr else None
+                held.keep_entry(grant, name, change.moved if index else made, sent)
         if attr and at in change.inodes:
             held.keep_directory(grant, attr, sent)
         elif attr and hole_bytes is not None and held.accepts_file(grant, attr, sent):

@@ -119,8 +119,8 @@ def finish(step: Step, own: Own, op: Op, value: ResultValue) -> ResultValue:
 
 
 def _alone(state: State, own: Own) -> set[Key]:
-    every = state.delegations.items()
-    return {key for key, one in every if one.holders == {own.holder} and not one.recalled}
+    every, only = state.delegations.items(), frozenset({own.holder})
+    return {key for key, one in every if one.holders == only and not one.recalled}
 
 
 def _is_kept(before: Forest, after: Forest, old: Inode) -> bool:
