@@ -44,6 +44,7 @@ pytestmark = pytest.mark.cluster
 STEPS = 10
 MORE = 40
 ON_MOUNTS = 150
+IN_SQLITE = 1000
 CHANGES = 40
 
 
@@ -141,6 +142,13 @@ async def publish_mapped(self):
 
 File.publish_mapped = publish_mapped
 """,
+    "sqlite": """
+from nokv.types.locks import ReturnLock
+from nokv_fuse.files import cached_locks
+
+# A mount returns its cached lock without the locks of its programs.
+cached_locks.ReturnLock = lambda view, inode, owner, held=(): ReturnLock(view, inode, owner)
+""",
     "appends": """
 from nokv_fuse.files.contents import Contents
 
@@ -168,7 +176,7 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
     def has_enough() -> bool:
         lines = [one for one in run.history.read_text().splitlines() if '"ok"' in one]
         if not caches:
-            return len(lines) >= ON_MOUNTS
+            return len(lines) >= (IN_SQLITE if name == "sqlite" else ON_MOUNTS)
         changes = sum('"write"' in one and '"note"' not in one for one in lines)
         return changes >= CHANGES and not WORKLOADS[name].is_void(run.history)
 

@@ -8,6 +8,7 @@ from nokv_campaign.workloads.appends import Appends
 from nokv_campaign.workloads.bank import Bank
 from nokv_campaign.workloads.checkpoints import Checkpoints
 from nokv_campaign.workloads.collector import Collector
+from nokv_campaign.workloads.databases import Databases
 from nokv_campaign.workloads.gateways import Gateways
 from nokv_campaign.workloads.locks import Locks
 from nokv_campaign.workloads.merges import Merges
@@ -38,6 +39,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "watches": Watches,
     "checkpoints": Checkpoints,
     "locks": Locks,
+    "sqlite": Databases,
     "appends": Appends,
     "opens": Opens,
     "write-back": WriteBack,
