@@ -252,7 +252,7 @@ def _lookup(state: State, resolver: Resolver, read: r.Lookup) -> r.AttrReply:
     forest, caller = resolver.forest, resolver.caller
     parent = resolver.parent(read.parent)
     access.require(caller, parent, X)
-    moved = read.path is not None and _reached(forest, read.path) is not parent
+    moved = read.path is not None and access.reached(forest, read.path) is not parent
     if read.name not in parent.entries:
         if moved:
             message = "the directory is elsewhere"
@@ -277,13 +277,6 @@ def _hole_bytes(inode: Inode) -> int:
     if not inode.is_regular or (inode.body and inode.size <= (SUM_BYTES if inode.sha256 else 4096)):
         return 0
     return inode.size - sum(run.length for run in inode.content)
-
-
-def _reached(forest: Forest, at: At) -> Inode | None:
-    try:
-        return Resolver(forest, Caller()).resolve(at)
-    except NokvError:
-        return None
 
 
 def _has_reserved(state: State, directory: Inode) -> bool:

@@ -36,7 +36,7 @@ from nokv.types.values import (
     ObjectPart,
 )
 from nokv.types.views import HELD
-from nokv_model.core.access import Resolver
+from nokv_model.core.access import Resolver, reached
 from nokv_model.core.sessions import Session
 from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode
 from nokv_model.model import Model
@@ -443,8 +443,11 @@ class Drawing:
         inode = self._model.state.forest.inodes.get((at.view, at.inode))
         version = self.one((inode.version if inode and not at.path else 1, self._model.version))
         generation = self.one((inode.generation if inode and not at.path else 0, 0))
+        found = reached(self._model.state.forest, at)
+        leads = c.LeadsTo(at, *(found.key if found and self.chance(2) else (at.view, at.inode)))
         return self.one(
             (
+                (leads,) if self._model.state.format >= c.LeadsTo.SINCE else (),
                 (c.Exists(at),),
                 (c.Absent(at),),
                 # When the reaper writes a file that lost a name is open, and so is its version.

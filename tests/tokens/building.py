@@ -415,7 +415,12 @@ def predicate(d: Draw) -> Any:
     """Return a predicate that holds for root, or would hold if its inode were absent."""
     node = d.node(is_source=True)
     attr, at = d.world.twins.ask(r.GetAttr(node.handle)).attr, d.at(node)
-    holding = c.Exists(at), c.VersionIs(at, attr.version), c.GenerationIs(at, attr.generation)
+    holding = (
+        c.Exists(at),
+        c.VersionIs(at, attr.version),
+        c.GenerationIs(at, attr.generation),
+        c.LeadsTo(at, attr.view, attr.inode),
+    )
     return d.one((*holding, c.Absent(at)) if d.is_hostile else holding)
 
 

@@ -422,3 +422,11 @@ def _components(target: bytes) -> list[bytes]:
     """Split a link's target; a trailing '/' counts as a final '.'."""
     parts = [part for part in target.split(b"/") if part]
     return [*parts, b"."] if target.endswith(b"/") else parts
+
+
+def reached(forest: Forest, at: At) -> Inode | None:
+    """Return the inode that root finds at an address; None after any error."""
+    try:
+        return Resolver(forest, Caller()).resolve(at)
+    except NokvError:
+        return None

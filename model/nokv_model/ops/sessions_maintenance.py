@@ -24,6 +24,7 @@ from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, Sessi
 from nokv.types.shards import SHARD_BITS, SHARDS_MAX
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, FileType
+from nokv_model.core.access import check_at, reached
 from nokv_model.core.sessions import Session, apply_progress
 from nokv_model.core.state import View
 from nokv_model.core.step import Step
@@ -41,6 +42,9 @@ def check_predicates(step: Step, predicates: tuple[c.Predicate, ...]) -> None:
         message = "too many predicates"
         raise TooLarge(message)
     for predicate in predicates:
+        if isinstance(predicate, c.LeadsTo):
+            _check_path(step, predicate)
+            continue
         inode = step.source_resolver(predicate.at).exists(predicate.at)
         if isinstance(predicate, c.Absent):
             holds = inode is None
@@ -60,6 +64,14 @@ def check_predicates(step: Step, predicates: tuple[c.Predicate, ...]) -> None:
         if not holds:
             message = f"{type(predicate).__name__} does not hold"
             raise PredicateFailed(message)
+
+
+def _check_path(step: Step, predicate: c.LeadsTo) -> None:
+    check_at(predicate.at)
+    inode = reached(step.forest, predicate.at)
+    if inode is None or inode.key != (predicate.view, predicate.inode):
+        message = "LeadsTo does not hold"
+        raise PredicateFailed(message)
 
 
 # ---------------------------------------------------------------- sessions

@@ -6,10 +6,10 @@ from nokv.errors import GenerationMismatch, NotADirectory, NotFound, PredicateFa
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
 from nokv.state.tree.merge_sides import open_snapshot
-from nokv.state.tree.resolve import Found, resolve
+from nokv.state.tree.resolve import Found, leads_to, resolve
 from nokv.state.tree.token_cover import ANCESTOR, Above
 from nokv.state.views.touched import has_changed, tops_of
-from nokv.types.commands import Absent, GenerationIs, Predicate, Unchanged, VersionIs
+from nokv.types.commands import Absent, GenerationIs, LeadsTo, Predicate, Unchanged, VersionIs
 from nokv.types.limits import PREDICATES_MAX
 
 
@@ -22,14 +22,13 @@ def check_predicates(ctx: Context, predicates: tuple[Predicate, ...]) -> None:
         message = f"{len(predicates)} predicates; the limit is {PREDICATES_MAX}"
         raise TooLarge(message)
     for number, predicate in enumerate(predicates):
-        error = _mismatch(ctx, predicate, _look(ctx, predicate))
+        error = _mismatch(ctx, predicate)
         if error is not None:
             error.predicate = number
             raise error.reworded(f"predicate {number}: {error.message}")
 
 
 def _look(ctx: Context, predicate: Predicate) -> Found | None:
-    check_at(predicate.at)
     try:
         return resolve(ctx.txn, ctx.caller, ctx.source_session(predicate.at), predicate.at)
     except Above as above:
@@ -38,7 +37,15 @@ def _look(ctx: Context, predicate: Predicate) -> Found | None:
         return None
 
 
-def _mismatch(ctx: Context, predicate: Predicate, found: Found | None) -> PredicateFailed | None:
+def _mismatch(ctx: Context, predicate: Predicate) -> PredicateFailed | None:
+    check_at(predicate.at)
+    if isinstance(predicate, LeadsTo):
+        holds = leads_to(ctx.txn, ctx.caller, predicate.at, (predicate.view, predicate.inode))
+        return None if holds else PredicateFailed("the path leads elsewhere")
+    return _compare(ctx, predicate, _look(ctx, predicate))
+
+
+def _compare(ctx: Context, predicate: Predicate, found: Found | None) -> PredicateFailed | None:
     if isinstance(predicate, Absent):
         return None if found is None else PredicateFailed(f"inode {found.ino} is there")
     if found is None:

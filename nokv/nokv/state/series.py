@@ -18,8 +18,18 @@ from nokv.state.context import Context
 from nokv.state.exactly_once import find_result, keep_result, load_session, store_session
 from nokv.state.ops.delegations.read_delegations import fenced
 from nokv.state.ops.delegations.write_back import changed
+from nokv.state.predicates import check_predicates
 from nokv.state.store.records import Session
-from nokv.types.commands import Command, Create, Mkdir, Publish, PublishMode, Symlink, Unlink
+from nokv.types.commands import (
+    Command,
+    Create,
+    LeadsTo,
+    Mkdir,
+    Publish,
+    PublishMode,
+    Symlink,
+    Unlink,
+)
 from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.wire.codec import encode_success
 
@@ -40,7 +50,7 @@ class NotTogether(Exception):
 def fits(command: Command) -> bool:
     """Return whether a command is small, and reads no times or counts of any directory."""
     op = command.op
-    if command.predicates:
+    if command.predicates and any(type(one) is not LeadsTo for one in command.predicates):
         return False
     if command.own is not None:
         return False
@@ -77,6 +87,7 @@ def run(ctx: Context, commands: Iterable[Command], results: list[bytes]) -> None
         ctx.seq, ctx.session, op = command.seq, session, command.op
         txn.begin()
         dispatch.check_arguments(op)
+        check_predicates(ctx, command.predicates)
         value = dispatch.run(ctx, op)
         if ctx.unsettled:
             ctx.settle_usage()

@@ -20,6 +20,7 @@ from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import (
     CTIME_FORMAT,
     ETAG_FORMAT,
+    LEADS_TO_FORMAT,
     MERGE_FORMAT,
     OWN_CHANGES_FORMAT,
     TOKEN_CLIENTS_FORMAT,
@@ -985,7 +986,17 @@ class Unchanged(Strict, frozen=True, tag=5):
     snapshot: str
 
 
-Predicate = Exists | Absent | VersionIs | GenerationIs | Unchanged
+class LeadsTo(Strict, frozen=True, tag=6):
+    """The address resolves to this inode, even if the caller may not search its directories."""
+
+    SINCE: ClassVar[int] = LEADS_TO_FORMAT
+
+    at: At
+    view: int
+    inode: int
+
+
+Predicate = Exists | Absent | VersionIs | GenerationIs | Unchanged | LeadsTo
 
 
 class Command(Strict, frozen=True):

@@ -68,7 +68,11 @@ class BusyProgram:
         is_admin = isinstance(op, SetQuota | c.SetAttr | Clone | SnapshotCreate | Rollback)
         is_alice = not is_admin and (session == self.sessions[0]) == (rng.random() < 0.9)
         caller = ALICE if is_alice else ROOT
-        self.sent.append(c.Command(c.COMMAND_FORMAT, session, seq, acked, caller, op))
+        paths: tuple[c.Predicate, ...] = ()
+        if isinstance(op, c.Unlink) and self.shard.machine.counters.format >= c.LeadsTo.SINCE:
+            way = below(op.parent, b"." if seq % 8 else b"..")
+            paths = () if op.parent.path else (c.LeadsTo(way, way.view, way.inode),)
+        self.sent.append(c.Command(c.COMMAND_FORMAT, session, seq, acked, caller, op, paths))
         return self.sent[-1]
 
     def repairs(self) -> list[c.Op]:

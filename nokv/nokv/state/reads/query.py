@@ -79,7 +79,7 @@ from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
 from nokv.state.tree.permissions import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
-from nokv.state.tree.resolve import Found, resolve, resolve_parent
+from nokv.state.tree.resolve import Found, leads_to, resolve, resolve_parent
 from nokv.state.tree.snapshot_access import visit
 from nokv.state.tree.token_cover import Above, cover_of
 from nokv.types.copies import GetQuota
@@ -120,7 +120,7 @@ from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, FindImported, ListSources
 from nokv.types.tokens import FindScopes
-from nokv.types.values import At, Attr, Caller, FileType
+from nokv.types.values import Attr, Caller, FileType
 from nokv.types.write_back import GetWriteBack
 
 _INODE = Family.INODE
@@ -188,7 +188,7 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     view = parent.view
     value = source.get(_DENTRY, keys.dentry(view, parent.ino, request.name))
     checked = request.path if value is None or request.map_bytes else None
-    moved = checked is not None and not _leads_to(source, caller, checked, parent)
+    moved = checked is not None and not leads_to(source, caller, checked, (view, parent.ino))
     if value is None:
         if moved:
             raise Stale(
@@ -203,15 +203,6 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     access = permissions(inode, caller)
     chunks = whole_map(source, attr, request) if access & R and not moved else None
     return AttrReply(attr, access, chunks, moved, hole_bytes)
-
-
-def _leads_to(source: Source, caller: Caller, at: At, directory: Found) -> bool:
-    """Whether an address leads to a directory. Permissions matter only for a token."""
-    try:
-        found = resolve(source, Caller() if caller.grant is None else as_owner(caller), 0, at)
-    except NokvError:
-        return False
-    return (found.view, found.ino) == (directory.view, directory.ino)
 
 
 def _named(source: Source, view: int, dentry: Dentry) -> Attr:

@@ -56,7 +56,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.tree.parents import home
 from nokv.state.tree.path_cache import Trail
-from nokv.state.tree.permissions import X, may
+from nokv.state.tree.permissions import X, as_owner, may
 from nokv.state.tree.shard_border import Border
 from nokv.state.tree.token_cover import Above, Cover, Place, cover_of, has_open_name
 from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
@@ -138,6 +138,15 @@ def _need_here(source: Source, at: At, view: int, todo: list[bytes]) -> None:
         raise CrossesShard(message, path, shard, hint=Remedy.PIN_PLACED)
     if shard:
         raise Border(Routed(shard, tree_at(view, tuple(reversed(todo)), follow=at.follow)))
+
+
+def leads_to(source: Source, caller: Caller, at: At, inode: Place) -> bool:
+    """Return whether an address leads to an inode. Only a token's scopes limit the search."""
+    try:
+        found = resolve(source, Caller() if caller.grant is None else as_owner(caller), 0, at)
+    except NokvError:
+        return False
+    return (found.view, found.ino) == inode
 
 
 def resolve_parent(source: Source, caller: Caller, session_id: int, at: At) -> Found:
