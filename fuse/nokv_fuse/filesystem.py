@@ -211,7 +211,7 @@ class Filesystem(Protocol):
 
     # ------------------------------------------------------------ fast paths
 
-    def lookup_at_once(self, parent: int, name: bytes) -> Entry | None:
+    def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
         """Try `lookup`."""
         return None
 

@@ -392,10 +392,10 @@ CALLS: Final[dict[int, Call]] = {
 
 
 def _lookup_at_once(
-    fs: Filesystem, _: Who, node: int, args: protocol.Name
+    fs: Filesystem, who: Who, node: int, args: protocol.Name
 ) -> bytes | Answer | None:
     try:
-        if (entry := fs.lookup_at_once(node, args.name)) is not None:
+        if (entry := fs.lookup_at_once(who, node, args.name)) is not None:
             return _entry(entry)
     except NotFound:
         return protocol.encode_absent(fs.absent_s)

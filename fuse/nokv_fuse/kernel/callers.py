@@ -7,6 +7,7 @@ import pwd
 import signal
 import struct
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -119,6 +120,24 @@ def origin_of(thread: int) -> tuple[int, int, int]:
     except (OSError, IndexError):
         return 0, 0, 0
     return parent, session, ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+
+
+def uses_descriptor(thread: int, ino: int) -> bool | None:
+    """Return whether a thread's system call may name an inode by a descriptor; None if unknown.
+
+    The kernel sends the same request for chmod(2) and fchmod(2), but repeats only the first after
+    ESTALE. A descriptor is always the first argument. If that is hidden, any descriptor counts.
+    """
+    folder = Path(f"/proc/{thread}/fdinfo")
+    try:
+        numbers = {one.name for one in folder.iterdir()}
+        with suppress(OSError, IndexError):
+            first = folder.with_name("syscall").read_bytes().split()[1]
+            numbers &= {str(int(first, 16) & 0xFFFFFFFF)}
+        texts = ((folder / one).read_bytes() for one in numbers)
+        return any(int(one.partition(b"\nino:")[2].split()[0]) == ino for one in texts)
+    except (OSError, IndexError):  # Linux shows the inode from 5.14 on
+        return None
 
 
 def is_killed(pid: int) -> bool:

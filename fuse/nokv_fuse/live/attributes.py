@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from nokv.client.inner import expect
 from nokv.errors import Stale
-from nokv.types.commands import SetAttr
-from nokv.types.results import Made
+from nokv.types.commands import Op, SetAttr
+from nokv.types.results import Made, Result
 from nokv_fuse.files.file import File
+from nokv_fuse.kernel.callers import uses_descriptor
 from nokv_fuse.live.context import Context
-from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.metadata.nodes import Node, st_ino
 from nokv_fuse.values import ROOT_NODE, UNCHANGED, Changes, Entry, Who
 
 
@@ -22,7 +23,41 @@ class Attributes(Context):
 
     async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
         """Return the attributes of an inode."""
-        del handle
+        found = self.nodes.get(node)
+        if handle is None:
+            await self._check_lookup(who, found)
+        entry = await self._attributes(who, node)
+        return replace(entry, valid_s=0.0) if self.moves.above(found) else entry
+
+    async def _check_lookup(self, who: Who, node: Node) -> None:
+        """Raise Stale if the thread has just looked up a node, perhaps by a wrong path."""
+        if self.lookups.doubted.get(who.pid) is node:
+            del self.lookups.doubted[who.pid]
+            await self._check_path(who, node)
+
+    async def _check_path(self, who: Who, node: Node) -> None:
+        """Do `Moves.check` unless the call names a descriptor: the kernel would not repeat it."""
+        if not self.moves.above(node):
+            return
+        has_no_path = uses_descriptor(who.pid, st_ino(node.view, node.inode))
+        if has_no_path is None:
+            file = self.table.files.get(node.id)
+            is_listed = any(one.node is node for one in self.listings.values())
+            has_no_path = is_listed or (
+                file is not None and any(one.number for one in file.handles)
+            )
+        if not has_no_path:
+            await self.moves.check(who.pid, node)
+
+    async def _change_inode(self, who: Who, node: Node, op: Op) -> Result:
+        """Run a command, unless the call has found the inode by a path that leads elsewhere."""
+        return await self.moves.guard(
+            () if node.id in self.table.files else [node],  # LOOKUP checks the path of an open file
+            lambda: self._check_path(who, node),
+            lambda paths: self.permissions.change(who, op, node, predicates=paths),
+        )
+
+    async def _attributes(self, who: Who, node: int) -> Entry:
         found, entries, files = self.nodes.get(node), self.entries, self.table.files
         if (entry := entries.cached(found)) is not None:
             return await entries.current(entry)
@@ -31,27 +66,24 @@ class Attributes(Context):
             return entries.local(file)
         if node == ROOT_NODE:
             await self.tree.check_root()
-        reply = None
-        if file is None:
-            reply = await self.lookups.scanned(who, self.permissions.caller(who, found), found)
-        if reply is None:
-            try:
-                reply = await self.requests.attributes(found.at)
-            except Stale:
-                if node not in files:
-                    await self.removals.before_stale(found)
-                    self.lookups.expect_repeat(who.pid)
-                    raise
-                files[node].lose_name()
-                return entries.local(files[node])
-            if found.is_directory or node in files:
-                self.cache.keep(asked, reply.attr)
+        try:
+            reply = await self.requests.attributes(found.at)
+        except Stale:
+            if node not in files:
+                await self.removals.before_stale(found)
+                self.lookups.expect_repeat(who.pid)
+                raise
+            files[node].lose_name()
+            return entries.local(files[node])
+        if found.is_directory or node in files:
+            self.cache.keep(asked, reply.attr)
         return await entries.current(entries.received(found, reply.attr, reply.hole_bytes))
 
     def getattr_at_once(self, node: int) -> Entry | None:
         """Return what `getattr` would, or None if that has to wait."""
-        file = self.table.files.get(node)
-        return None if file and file.has_stale_end else self.entries.cached(self.nodes.get(node))
+        found, file = self.nodes.get(node), self.table.files.get(node)
+        must_wait = (file and file.has_stale_end) or self.moves.above(found)
+        return None if must_wait else self.entries.cached(found)
 
     async def setattr(self, who: Who, node: int, changes: Changes, handle: int | None) -> Entry:
         """Set attributes.
@@ -65,6 +97,8 @@ class Attributes(Context):
         truncates = changes.size is not None
         if handle is not None:
             self.table.use(handle, writes=truncates)
+        else:
+            await self._check_path(who, self.nodes.get(node))
         found, file = self.nodes.get(node), self.table.files.get(node)
         if file is None or file.is_retired:
             return await self._commit_attributes(who, found, changes)
@@ -81,7 +115,7 @@ class Attributes(Context):
         file = self.table.files.get(node)
         if file is None or file.is_retired or changes.size is not None or changes == UNCHANGED:
             return None
-        if not file.contents.can_wait(who.uid, changes):
+        if not file.contents.can_wait(who.uid, changes) or self.moves.above(file.node):
             return None
         self.tree.need_writable()
         if handle is not None:
@@ -121,7 +155,7 @@ class Attributes(Context):
     async def _commit_attributes(self, who: Who, node: Node, changes: Changes) -> Entry:
         """Set attributes with a command of their own."""
         asked = self.cache.ask(node, time.monotonic_ns())
-        result = await self.permissions.change(who, SetAttr(node.at, *changes), node)
+        result = await self._change_inode(who, node, SetAttr(node.at, *changes))
         attr = expect(result.value, Made).attr
         if node.is_directory:
             self.cache.keep(asked, attr, is_result=True)
@@ -139,6 +173,7 @@ class Attributes(Context):
 
     async def access(self, who: Who, node: int, mask: int) -> None:
         """Check the caller's permissions. The kernel asks only if it does not check them."""
+        await self._check_lookup(who, self.nodes.get(node))
         if mask & os.W_OK:
             self.tree.need_writable()
         if mask:

@@ -94,7 +94,8 @@ class Context:
         self.kernel = kernel or Notifications()
         self.table = table = OpenFiles(Shared(requests, memory, nodes, self.kernel), cache)
         self.tree = tree = Tree(requests, nodes, cache, top, cover)
-        self.lookups = Lookups(requests, nodes, cache)
+        self.lookups = Lookups(requests, nodes, cache, table.files)
+        self.moves = self.lookups.moves
         self.reservations = Reservations(table)
         self.removals = Removals(table)
         self.locking = Locking(requests, memory, caches=caches_locks)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.types.values import Attr
+from nokv.types.values import Attr, FileType
 from nokv_fuse.files.contents import with_ctime
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
-from nokv_fuse.metadata.cache import Cache
+from nokv_fuse.metadata.cache import Cache, Found
 from nokv_fuse.metadata.nodes import Node, Nodes, st_ino
-from nokv_fuse.values import Entry, stored_bytes
+from nokv_fuse.values import FOREVER_S, Entry, stored_bytes
+
+_ON_PATHS: Final = frozenset({int(FileType.DIRECTORY), int(FileType.SYMLINK)})
 
 
 @dataclass
@@ -36,6 +39,19 @@ class Entries:
         self.forget_surplus()
         return self.received(node, attr, hole_bytes, now_ns)
 
+    def looked_up(self, found: Found, parent: int, name: bytes, sent_ns: int) -> Entry:
+        """Return the entry for a LOOKUP, and make sure that the kernel uses no older attributes.
+
+        It ignores the attributes in a reply if it has received others since its request.
+        """
+        attr, node = found.attr, self.nodes.of(found.attr)
+        if node is not None and not node.is_directory:
+            file = self.table.files.get(node.id)
+            is_new = attr.version > max(node.version, file.contents.attr.version if file else 0)
+            if is_new or sent_ns < node.given_ns < node.mixed_until_ns:
+                self.table.shared.kernel.forget_attributes(node.id)
+        return self.named(attr, parent, name, found.hole_bytes)
+
     def listed(
         self, attr: Attr, parent: int, name: bytes, hole_bytes: int, valid_s: float, now_ns: int
     ) -> Entry | None:
@@ -49,7 +65,14 @@ class Entries:
         if node.id not in files:
             self.cache.give(node, attr, hole_bytes, now_ns)
             ino, shown = st_ino(attr.view, attr.inode, self.snapshot), with_ctime(attr, node.ctimes)
-            return Entry(node.id, ino, self._owned(shown), valid_s, None, attr.size - hole_bytes)
+            return Entry(
+                node.id,
+                ino,
+                self._owned(shown),
+                valid_s,
+                self._name_s(attr),
+                attr.size - hole_bytes,
+            )
         entry = self.received(node, attr, hole_bytes, now_ns)
         if files[node.id].has_stale_end:  # LOOKUP shows the bytes first
             self.nodes.forget(node.id, 1)
@@ -112,7 +135,11 @@ class Entries:
         else:
             attr, stored = with_ctime(attr, node.ctimes), stored_bytes(attr, node.holes)
         ino = st_ino(attr.view, attr.inode, self.snapshot)
-        return Entry(node.id, ino, self._owned(attr), valid_s, stored_bytes=stored)
+        return Entry(node.id, ino, self._owned(attr), valid_s, self._name_s(attr), stored)
+
+    def _name_s(self, attr: Attr) -> float | None:
+        """Give a file's name no lifetime, so that each call with its path sends LOOKUP."""
+        return None if attr.mode >> 12 in _ON_PATHS or self.cache.valid_s == FOREVER_S else 0.0
 
     def _owned(self, attr: Attr) -> Attr:
         return attr if self.owner is None else replace(attr, uid=self.owner[0], gid=self.owner[1])

@@ -9,11 +9,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from nokv.client.inner import expect
-from nokv.types.commands import Link, Mkdir, Mknod, Op, Predicate, Symlink
+from nokv.types.commands import Create, Link, Mkdir, Mknod, Op, Predicate, Rename, Symlink
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.results import Done, Made, Result
 from nokv.types.values import At, Attr
 from nokv_fuse.live.attributes import Attributes
+from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error, lost_in_crash
 
@@ -31,6 +32,7 @@ class Names(Attributes):
             return await self._private_copy(parent, name)
         caller = self.permissions.caller(who, directory)
         is_repeated, before = self.lookups.is_repeating(who.pid), self.nodes.named(parent, name)
+        sent_ns = time.monotonic_ns()
         found = await self.lookups.look_up(who, caller, directory, name)
         if tree.is_original(found.attr):
             return await self._private_copy(parent, name)
@@ -39,13 +41,31 @@ class Names(Attributes):
         if may_be_late and known is not None and not known.is_of(found.attr):
             # A rename may have overtaken the reply, so the next removal cannot trust `nodes`.
             self.removals.contend((parent, name))
-        entry = self.entries.named(found.attr, parent, name, found.hole_bytes)
+        entry = self.entries.looked_up(found, parent, name, sent_ns)
         node = self.nodes.get(entry.node)
         if is_repeated and found.body is not None and (found.access or 0) & os.R_OK:
             self.reservations.add(who.pid, self.table.adopt(node, found.body))
             found = replace(found, body=None, is_reserved=True)
         entry = await self.entries.current(entry)
-        return replace(entry, name_s=self.lookups.keep(who, node, found))
+        self.lookups.keep(who, node, found)
+        self.moves.trust(who.pid, node, whole=is_repeated)
+        if not self.moves.above(directory):
+            return entry
+        # The kernel ignores ESTALE for a name that it knows, so the next request has to get it.
+        remember(self.lookups.doubted, who.pid, node)
+        self.kernel.forget_attributes(node.id)
+        return replace(entry, valid_s=0.0)
+
+    def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
+        """Return what `lookup` would for a file in a scan, or None if that has to wait."""
+        directory, node = self.nodes.get(parent), self.nodes.named(parent, name)
+        if node is None or node.is_directory:
+            return None
+        found = self.lookups.on_page(who, directory, name)
+        if found is None or not node.is_of(found.attr) or found.attr.version != node.given:
+            return None
+        directory.is_searched = True
+        return self.entries.named(found.attr, parent, name, found.hole_bytes)
 
     async def _private_copy(self, parent: int, name: bytes) -> Entry:
         """Return the directory that is shown instead of the original."""
@@ -58,7 +78,7 @@ class Names(Attributes):
     def known_absent_s(self, parent: int, name: bytes) -> float:
         """Return how long a name counts as absent without `lookup`; 0: it may exist."""
         directory = self.nodes.get(parent)
-        if len(name) > NAME_BYTES_MAX or directory.is_displaced:
+        if len(name) > NAME_BYTES_MAX or self.moves.above(directory):
             return 0.0
         return self.cache.absent_s(directory, name, time.monotonic_ns())
 
@@ -98,11 +118,15 @@ class Names(Attributes):
         if found.view == NOWHERE:
             return await self._link_unnamed(who, found, directory, name)
         await self.table.complete([found])
-        return await self._make(who, directory, name, Link(found.at, directory.at, name))
+        self.cache.making(directory, name)
+        op = Link(found.at, directory.at, name)
+        result = await self._change_names(who, op, [directory], linked=[found])
+        return self.entries.named(expect(result.value, Made).attr, parent, name)
 
     async def _link_unnamed(self, who: Who, node: Node, directory: Node, name: bytes) -> Entry:
         """Give a file of O_TMPFILE its first name."""
-        self.lookups.check_parent(who, directory)
+        await self.moves.find(directory)
+        await self.moves.check(who.pid, directory)
         await self.permissions.check(who, directory, os.W_OK | os.X_OK)
         if node.id not in self.table.files:
             raise lost_in_crash()
@@ -135,15 +159,23 @@ class Names(Attributes):
         predicates: tuple[Predicate, ...] = (),
         *,
         links: int = 0,
+        linked: Sequence[Node] = (),
     ) -> Result:
         """Run a command that changes names in directories, which get `links` more links.
 
         The kernel then asks for their attributes. They are known unless a directory was `moved`.
         """
-        for one in parents:
-            self.lookups.check_parent(who, one)
+        used = [*parents, *linked]
+        # The LOOKUP of a new name has just checked the path, unless absent names are cached.
+        is_checked = isinstance(op, Create | Mkdir | Mknod | Symlink) and not self.absent_s
         before = [self.cache.ask(one, time.monotonic_ns()) for one in parents]
-        result = await self.permissions.change(who, op, *parents, *moved, predicates=predicates)
+        result = await self.moves.guard(
+            () if is_checked else used,
+            lambda: self.moves.check(who.pid, *used, whole=isinstance(op, Link | Rename)),
+            lambda paths: self.permissions.change(
+                who, op, *parents, *moved, predicates=paths + predicates
+            ),
+        )
         value = result.value
         time_ns = value.time_ns if isinstance(value, Done) else expect(value, Made).attr.ctime_ns
         if time_ns and not any(one.is_directory for one in moved):

@@ -156,7 +156,7 @@ class Opening(Names, Closing):
         `link` can give it a name.
         """
         self.tree.need_writable()
-        directory = (await self.getattr(who, parent, None)).attr
+        directory = (await self._attributes(who, parent)).attr
         gid = directory.gid if directory.mode & SET_GID else who.gid
         if not directory.acls & ACL_BITS[DEFAULT_LIST]:
             mode &= ~umask

@@ -46,6 +46,7 @@ class RenameUnlink(Names):
             await self.removals.remove(place, command)
             await self._note_hard_links(place)
             self.nodes.drop(parent, name)
+        self.cache.unlinked(who, directory, name)
 
     async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
         """Remove an empty directory. Programs that work in it can still ask for its attributes."""
@@ -56,7 +57,7 @@ class RenameUnlink(Names):
         attr = None
         if removed is not None:
             with suppress(OSError):
-                attr = (await self.getattr(who, removed.id, None)).attr
+                attr = (await self._attributes(who, removed.id)).attr
         await self._change_names(who, Rmdir(directory.at, name), [directory], links=-1)
         self.nodes.drop(parent, name)
         if removed is not None and attr is not None:
@@ -81,7 +82,8 @@ class RenameUnlink(Names):
         exchange = bool(flags & RenameFlag.EXCHANGE)
         async with self.removals.lock(new):
             try:
-                await (command() if exchange else self.removals.remove(new, command))
+                with self.moves.own(self._known(old, new)):
+                    await (command() if exchange else self.removals.remove(new, command))
             except CrossesShard:
                 if len(self._leaving) >= LEAVING_MAX:
                     del self._leaving[next(iter(self._leaving))]

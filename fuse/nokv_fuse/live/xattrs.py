@@ -16,7 +16,7 @@ from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
 from nokv.types.s3 import PROPERTIES
 from nokv.types.values import ACCESS_LIST
 from nokv_fuse.kernel.callers import groups_in
-from nokv_fuse.live.context import Context
+from nokv_fuse.live.attributes import Attributes
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import ACL_BITS, Who
 
@@ -25,7 +25,7 @@ _LABEL: Final = b"security.selinux"
 _OWN: Final = frozenset({_LABEL, PATH_XATTR.encode(), REFRESH_XATTR.encode()})
 
 
-class Xattrs(Context):
+class Xattrs(Attributes):
     """The operations on extended attributes."""
 
     async def getxattr(self, who: Who, node: int, name: bytes) -> bytes:
@@ -127,7 +127,7 @@ class Xattrs(Context):
         file = self.table.files.get(node.id)
         if file is not None and file.contents.has_unpublished({"mode"}):
             await file.publish()  # an ACL contains the mode
-        self.cache.xattrs_changed(node, (await self.permissions.change(who, op, node)).version)
+        self.cache.xattrs_changed(node, (await self._change_inode(who, node, op)).version)
 
 
 def is_stored(name: bytes) -> bool:

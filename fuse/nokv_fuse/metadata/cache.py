@@ -87,6 +87,8 @@ class Scan(Struct):
     name: bytes = b""
     run: int = 0
     """Names that were looked up in order, since the last page was read."""
+    is_ordered: bool = False
+    """Whether it has ever looked up enough names in order for a page."""
     page: dict[bytes, AttrReply] = {}
     read_ns: int = 0
     commands: int = 0
@@ -308,14 +310,18 @@ class Cache:
     ) -> int:
         """Note a lookup. Return how many entries to read from its name on, for `keep_page`."""
         place = directory, directory.changes
-        if place != scan.place or name <= scan.name:
+        if place == scan.place and name == scan.name:  # ls(1) makes several calls for each name
+            if now_ns - scan.read_ns >= PAGE_NS:
+                scan.page.pop(name, None)
+            return 0
+        if place != scan.place or name < scan.name:
             scan.run, scan.page = 0, {}
         scan.place, scan.name = place, name
         scan.run += 1
         is_known = name in scan.page and now_ns - scan.read_ns < PAGE_NS
         if is_known or (not scan.page and scan.run < in_order):
             return 0
-        wanted, scan.run, scan.page = 2 * scan.run, 0, {}
+        wanted, scan.run, scan.page, scan.is_ordered = 2 * scan.run, 0, {}, True
         return wanted
 
     def keep_page(self, scan: Scan, asked: NodeState, page: DirPage, commands: int) -> None:
@@ -327,6 +333,32 @@ class Cache:
                 for one in page.entries
                 if one.attr is not None and one.hole_bytes != UNCOUNTED
             }
+
+    def opened(self, who: Who, asked: NodeState, page: DirPage, commands: int) -> None:
+        """Keep the first page of a directory for a caller that comes from the scan of another."""
+        scan = self._scans.get(who)
+        if scan and scan.is_ordered and scan.place and scan.place[0] is not asked.node:
+            scan.place, scan.name, scan.run, scan.page = (asked.node, asked.changes), b"", 0, {}
+            self.keep_page(scan, asked, page, commands)
+
+    def is_on_page(self, who: Who, directory: Node, name: bytes, now_ns: int) -> bool:
+        """Return whether `advance` would keep the caller's page, and that has the name."""
+        scan = self._scans.get(who)
+        if scan is None or scan.place != (directory, directory.changes):
+            return False
+        return name >= scan.name and name in scan.page and now_ns - scan.read_ns < PAGE_NS
+
+    def unlinked(self, who: Who, directory: Node, name: bytes) -> None:
+        """Let a caller's scan continue after it has removed a name, as that of `rm -r` does."""
+        scan = self._scans.get(who)
+        if scan is not None and scan.place == (directory, directory.changes - 2):
+            scan.place = directory, directory.changes
+            scan.page.pop(name, None)
+
+    def drop_page(self, who: Who) -> None:
+        """Forget a caller's page, because it is about to see a newer state."""
+        if who in self._scans:
+            self._scans[who].page = {}
 
     def scanned(self, scan: Scan, name: bytes, commands: int) -> AttrReply | None:
         """Return attributes of the page, unless this mount may have removed another name since."""

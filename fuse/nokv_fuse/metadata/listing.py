@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from nokv.paging import Pages
 from nokv.types.reads import DirEntry, DirPage, ReadDir
-from nokv.types.values import At, Attr, Caller
+from nokv.types.values import At, Caller
 from nokv_fuse.cluster import ROOT, Requests, ignore_error
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import HIDDEN, ROOT_NODE
@@ -70,10 +70,10 @@ class Listing:
         self.order: list[bytes] | None = None
         """With write-back: the names that memory had when it was first asked."""
 
-    async def begin(self, at: At, caller: Caller) -> Attr:
-        """Read the first names at an address, and return the attributes of the directory there."""
+    async def begin(self, at: At, caller: Caller) -> DirPage:
+        """Read and return the first names of the directory at an address."""
         self._last = await self._read(at, b"", FIRST, plus=True, caller=caller)
-        return self._last.page.directory
+        return self._last.page
 
     @property
     def age_s(self) -> float:

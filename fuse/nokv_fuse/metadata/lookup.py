@@ -5,10 +5,8 @@ that, one read is enough:
 
 - The kernel gets a file's name without a lifetime, so it sends LOOKUP right before each OPEN. The
   reply of the cluster contains the file's map, which OPEN then uses, once.
-- If files are looked up again and again but not opened, the kernel gets their names for a while.
-  OPEN then says only which inode the kernel found. Meanwhile another machine may have replaced the
-  file, or a directory above it, so each name that the kernel may have used is read again by its
-  whole path.
+- If files are looked up again and again but not opened, their lookups read no maps, and may use a
+  page of the directory. OPEN then reads each name that the kernel may have used by its whole path.
 
 If a name leads elsewhere, ESTALE makes the kernel look the path up again. It does that only once.
 So the thread's next open succeeds with whatever its lookup found, even if that has been removed:
@@ -18,18 +16,22 @@ see `files/removals.py` and `files/reservations.py`.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
+from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 
 from nokv.client.inner import OpenBody, expect
 from nokv.errors import InvalidArgument, IsADirectory, NotFound, PermissionDenied, Stale
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import AttrReply, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Caller, FileType
 from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
 from nokv_fuse.metadata.cache import IN_ORDER, THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
+from nokv_fuse.metadata.moves import Moves
 from nokv_fuse.metadata.nodes import Name, Node, Nodes
 from nokv_fuse.values import SENT_NS, Who, access_of
 
@@ -44,7 +46,10 @@ RETRY_S: Final = 1.0
 class Lookups:
     """Resolves names, and revalidates them before an open."""
 
-    def __init__(self, requests: Requests, nodes: Nodes, cache: Cache) -> None:
+    def __init__(
+        self, requests: Requests, nodes: Nodes, cache: Cache, open_files: Container[int]
+    ) -> None:
+        self._open_files = open_files
         self._requests = requests
         self._nodes = nodes
         self._cache = cache
@@ -55,8 +60,9 @@ class Lookups:
         self._repeats: dict[int, float] = {}
         """The same, but also after ESTALE from LOOKUP, GETATTR and GETXATTR. Such a call may not be
         an open, so the thread's next OPEN still checks its names."""
-        self._lost: dict[int, int] = {}
-        """Threads that did not find a name in a directory that was moved, and got ESTALE."""
+        self.moves: Final = Moves(requests, nodes, cache, self.expect_repeat)
+        self.doubted: Final[dict[int, Node]] = {}
+        """For each thread, the result of its last lookup if a wrong path may have led to it."""
 
     # ------------------------------------------------------------ names
 
@@ -68,20 +74,26 @@ class Lookups:
                 it is elsewhere now, and only the directory at its old path has the name.
         """
         self._drop(who.pid)
+        self.doubted.pop(who.pid, None)
+        await self.moves.outwait(who.pid, directory)
         try:
             return await self._find(who, caller, directory, name)
-        except OSError:
+        except OSError as error:
             self.call_ended(who.pid)
+            if isinstance(error, Stale):
+                await self._need_at_path(caller, directory, name)
+                self.expect_repeat(who.pid)
+            elif isinstance(error, NotFound) and self.moves.may_mislead(who.pid, directory):
+                await self._check_absent(who, caller, directory, name)
             raise
 
     async def _find(self, who: Who, caller: Caller, directory: Node, name: bytes) -> Found:
-        is_again = who.pid in self._retries or who.pid in self._lost
-        is_repeated = self.is_repeating(who.pid)
+        is_repeated = who.pid in self._retries or self.is_repeating(who.pid)
         reply, body = await self._ask(who, caller, directory, name)
         attr = reply.attr
         if body is not None:
             return Found(attr, reply.hole_bytes, body, reply.access)
-        if (is_again or (is_repeated and not reply.moved)) and attr.mode >> 12 == FileType.REGULAR:
+        if is_repeated and attr.mode >> 12 == FileType.REGULAR:
             # By name, because the inode of the reply may have been replaced already.
             at = At(directory.view, directory.inode, (name,), follow=False)
             with suppress(IsADirectory, InvalidArgument, Stale):
@@ -95,99 +107,97 @@ class Lookups:
     async def _ask(
         self, who: Who, caller: Caller, directory: Node, name: bytes
     ) -> tuple[AttrReply, OpenBody | None]:
-        thread, directory.is_displaced = who.pid, False
-        path, opens = self._place(directory), self._will_open(who, directory, name)
+        requests, path = self._requests, self.moves.path(directory)
+        opens = self._will_open(who, directory, name)
         if not opens and self._cache.is_scanning(who):
             found = await self.scan(who, caller, directory, path or directory.at, name)
-            if found is not None and not self._nodes.is_outdated(found.attr):
+            if found is not None and self._is_usable(found):
                 return found, None
+        self._cache.drop_page(who)
+        if requests.core.router.format < MAPS_FORMAT:
+            await self.moves.find(directory)
         try:
-            reply, body = await self._requests.look_up(
-                directory.at, name, path, caller, with_map=opens
-            )
+            reply, body = await requests.look_up(directory.at, name, path, caller, with_map=opens)
         except Stale:
             if path is None:
                 raise
-            if thread not in self._lost:
-                await self._need_at_path(caller, directory, path, name)
-                remember(self._lost, thread, 1)
-                self.expect_repeat(thread)
-                raise
         else:
             if not reply.moved:
-                self._lost.pop(thread, None)
-            return reply, body
-        # The kernel has looked up the path again, so the program works in a directory that moved.
-        del self._lost[thread]
-        return await self._requests.look_up(directory.at, name, None, caller)
+                return reply, body
+        await self.moves.find(directory)
+        return await requests.look_up(directory.at, name, None, caller, with_map=opens)
 
-    async def _need_at_path(self, caller: Caller, directory: Node, path: At, name: bytes) -> None:
+    def _is_usable(self, found: AttrReply) -> bool:
+        """Return whether a page may answer. Changes of an open file do not check its path."""
+        node = self._nodes.of(found.attr)
+        return node is None or (node.is_current(found.attr) and node.id not in self._open_files)
+
+    def on_page(self, who: Who, directory: Node, name: bytes) -> AttrReply | None:
+        """Return what `look_up` would, if the caller's page has it."""
+        cache, now_ns = self._cache, time.monotonic_ns()
+        if not cache.is_on_page(who, directory, name, now_ns) or self.moves.above(directory):
+            return None
+        scan = cache.scan(who)
+        found = cache.scanned(scan, name, self._requests.commands)
+        if found is None or self._will_open(who, directory, name) or not self._is_usable(found):
+            return None
+        cache.advance(scan, directory, name, now_ns)
+        return found
+
+    async def _check_absent(self, who: Who, caller: Caller, directory: Node, name: bytes) -> None:
+        """Raise Stale if a moved directory lacks a name that the one at its old path has."""
+        if any(one.is_displaced and self.has_name(one) for one in self.moves.above(directory)):
+            await self._need_at_path(caller, directory, name)
+            if (known := self._nodes.named(directory.id, name)) is None:
+                await self.moves.check(who.pid, directory, whole=True)
+            else:  # the kernel ignores the error for a name that it knows, and asks again
+                self._nodes.lose(known, (directory.id, name))
+
+    async def _need_at_path(self, caller: Caller, directory: Node, name: bytes) -> None:
         """Raise NotFound if the replacement of a directory does not have the name either.
 
         mkdir(2), link(2) and others give up after ESTALE from their LOOKUP. They try again only
-        after ESTALE from their own request: see `check_parent`.
+        after ESTALE from their own request.
         """
-        at = At(path.view, path.inode, (*path.path, name), follow=False)
+        place = self._nodes.place((directory.id, name))
+        if place is None or directory.is_top or self._requests.options.at_version:
+            return
         try:
-            await self._requests.attributes(at, caller)
+            top, path = place
+            await self._requests.attributes(At(top.view, top.inode, path, follow=False), caller)
         except NotFound:
-            directory.is_displaced = True
             raise
         except OSError:  # the next lookup finds out what that means
             return
 
-    def check_parent(self, who: Who, directory: Node) -> None:
-        """Raise Stale if the kernel has to look up a directory again before it gets a new name."""
-        if directory.is_displaced:
-            remember(self._lost, who.pid, 1)
-            message = "the path leads to another directory now"
-            raise Stale(message)
-
     def _will_open(self, who: Who, directory: Node, name: bytes) -> bool:
         """Return whether the thread probably opens what it looks up."""
         thread = who.pid
-        if thread in self._retries or thread in self._lost or self.is_repeating(thread):
+        if thread in self._retries or self.is_repeating(thread):
             return True
         if not thread:  # all threads outside of the mount's PID namespace have this number
             return False
         node = self._nodes.named(directory.id, name)
         return self._cache.expects_open(who, node, time.monotonic_ns())
 
-    def keep(self, who: Who, node: Node, found: Found) -> float:
-        """Keep a file for the OPEN that probably follows.
-
-        Return how long the kernel may use the name: not at all if OPEN shall use what was found.
-        """
+    def keep(self, who: Who, node: Node, found: Found) -> None:
+        """Keep a file for the OPEN that probably follows."""
         if found.attr.mode >> 12 == FileType.REGULAR:
             self._cache.looked_up(who, node, time.monotonic_ns())
         if found.body is None and not found.is_reserved:
-            return self._cache.valid_s
+            return
         self._drop(who.pid)
         if len(self._timers) >= THREADS_MAX:
             self._drop(next(iter(self._timers)))
         soon_s = RETRY_S if who.pid in self._retries else OPEN_S
         self._timers[who.pid] = asyncio.get_running_loop().call_later(soon_s, self._drop, who.pid)
         self._cache.keep_found(who, found)
-        return self._cache.valid_s if self._requests.options.at_version else 0.0
 
     def _drop(self, thread: int) -> None:
         if thread in self._timers:
             self._timers.pop(thread).cancel()
             if (body := self._cache.drop_found(thread).body) is not None:
                 body.close()
-
-    async def scanned(self, who: Who, caller: Caller, node: Node) -> AttrReply | None:
-        """Return a file's attributes if the thread asks for those of its directory in order.
-
-        The kernel sends GETATTR instead of LOOKUP for a listed name if it forgot any inode since.
-        """
-        if node.is_directory or node.name is None:
-            return None
-        directory = self._nodes.known(node.name[0])
-        if directory is None:
-            return None
-        found = await self.scan(who, caller, directory, directory.at, node.name[1])
-        return found if found is not None and node.is_current(found.attr) else None
 
     async def scan(
         self,
@@ -219,6 +229,7 @@ class Lookups:
         Raises:
             Stale: a name leads elsewhere. The kernel has to look it up again.
         """
+        await self._check_moves(who.pid, node)
         if (found := self._cache.take_found(who, node)) is not None:
             self._timers.pop(who.pid).cancel()
             self.call_ended(who.pid)
@@ -257,10 +268,10 @@ class Lookups:
         try:
             body = await self._requests.body(names[0])
         except ELSEWHERE:
-            raise self.stale(thread) from None
+            raise await self._misled(thread, node) from None
         if not node.is_of(body.attr):
             body.close()
-            raise self.stale(thread)
+            raise await self._misled(thread, node)
         return body
 
     async def open_directory(self, who: Who, caller: Caller, node: Node) -> tuple[Listing, bool]:
@@ -268,24 +279,29 @@ class Lookups:
 
         The read that checks its name also gets its first entries. Raises as `open`.
         """
+        await self._check_moves(who.pid, node)
         listing = Listing(self._requests, node)
+        asked, commands = self._cache.ask(node, time.monotonic_ns()), self._requests.commands
         names = [] if self._is_retry(who.pid) else self._names(node)
         if not names:
             return listing, not who.uid
         is_allowed = True
         try:
             try:
-                directory = await listing.begin(names[0], caller)
+                page = await listing.begin(names[0], caller)
             except PermissionDenied:  # perhaps for a directory above, which does not matter
-                directory, is_allowed = await listing.begin(names[0], ROOT), False
+                page, is_allowed = await listing.begin(names[0], ROOT), False
         except ELSEWHERE:
-            raise self.stale(who.pid) from None
-        if not node.is_of(directory):
-            raise self.stale(who.pid)
+            raise await self._misled(who.pid, node) from None
+        if not node.is_of(page.directory):
+            raise await self._misled(who.pid, node)
+        if (access_of(page.directory, caller) or 0) & os.X_OK:
+            self._cache.opened(who, asked, page, commands)
         return listing, is_allowed
 
     async def read_link(self, who: Who, caller: Caller, node: Node) -> bytes:
         """Return the target of a symbolic link. Raises as `open`."""
+        await self._check_moves(who.pid, node)
         now_s = time.monotonic()
         retry_s = self._retries.get(who.pid, 0.0)
         if now_s < retry_s:  # an OPEN may follow, which must succeed too
@@ -318,10 +334,6 @@ class Lookups:
         ]
         return [name for at, inode, name in given if not await self._requests.find(at, inode)]
 
-    def _place(self, directory: Node) -> At | None:
-        """Return the whole path of a directory, or None if it need not or cannot be checked."""
-        return None if self._requests.options.at_version else self._nodes.path(directory)
-
     def _names(self, node: Node) -> list[At]:
         """Return the whole paths of the names that the kernel may have used."""
         if self._requests.options.at_version:  # a snapshot never changes
@@ -332,9 +344,20 @@ class Lookups:
         try:
             attr = (await self._requests.attributes(at)).attr
         except ELSEWHERE:
-            raise self.stale(thread) from None
+            raise await self._misled(thread, node) from None
         if not node.is_of(attr):
-            raise self.stale(thread)
+            raise await self._misled(thread, node)
+
+    async def _check_moves(self, thread: int, node: Node) -> None:
+        if self.moves.may_mislead(thread, node) and not self.is_retrying(thread):
+            raise await self._misled(thread, node)
+        await self.moves.outwait(thread, node)
+
+    async def _misled(self, thread: int, node: Node) -> Stale:
+        """Return the error of `stale`, which also counts for all moves above the node."""
+        await self.moves.find(*self._nodes.directories(node)[:1])
+        self.moves.trust(thread, *self.moves.above(node))
+        return self.stale(thread)
 
     def stale(self, thread: int) -> Stale:
         """Return the error that makes the kernel look the path up again.

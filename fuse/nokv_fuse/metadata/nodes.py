@@ -99,7 +99,7 @@ class Node(Struct, eq=False, gc=False):
     is_searched: bool = False
     """Whether the kernel has looked up a name in the directory since it was last opened."""
     is_displaced: bool = False
-    """Whether the last lookup in the directory found that its path leads to another one now."""
+    """Whether its name is known to lead elsewhere. The paths to check below it begin here."""
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
     """The groups in its ACL, as the kernel last got it."""
@@ -158,7 +158,7 @@ class Node(Struct, eq=False, gc=False):
             self.links = self.links or {}
             self.links[self.name] = self.named_ns
             self.links.pop(name, None)
-        self.name, self.named_ns = name, now_ns
+        self.name, self.named_ns, self.is_displaced = name, now_ns, False
 
     def unbind(self, name: Name) -> None:
         """Forget a name."""
@@ -202,6 +202,8 @@ class Nodes:
         self.touch: Final = touch
         self.on_forget: Callable[[Node], None] = lambda _: None
         """Receives each node that has left the table."""
+        self.on_move: Callable[[Node], None] = lambda _: None
+        """Receives a directory that a reply shows under another name, or replaced by another."""
         self.root: Final = Node(tree << TREE_BITS | ROOT_NODE, top.view, top.inode)
         self.root.is_directory = self.root.is_top = True
         self._nodes: dict[int, Node] = {self.root.id: self.root}
@@ -254,7 +256,7 @@ class Nodes:
         """Return the node of an inode that is about to be given to the kernel under a name."""
         node, place = self.add(attr), (parent, name)
         if node.name == place:
-            node.named_ns = now_ns
+            node.named_ns, node.is_displaced = now_ns, False
         else:
             self._bind(place, node, now_ns)
         return node
@@ -340,6 +342,13 @@ class Nodes:
             node.unbind((parent, name))
             self.touch(node)
 
+    def lose(self, node: Node, name: Name) -> None:
+        """Forget a name that another machine has taken from a node."""
+        if node.is_directory:
+            self.on_move(node)
+        self.drop(*name)
+        node.former = name
+
     def move(self, old: Name, new: Name, *, exchange: bool, now_ns: int) -> None:
         """Follow a rename."""
         one, other = self.named(*old), self.named(*new)
@@ -359,8 +368,8 @@ class Nodes:
         return found
 
     def path(self, node: Node) -> At | None:
-        """Return the whole path of a node's last name; None for a top."""
-        return None if node.is_top else self._address(node.name)
+        """Return the whole path of a node's last name; None for a top or a displaced node."""
+        return None if node.is_top or node.is_displaced else self._address(node.name)
 
     def in_parent(self, node: Node) -> At:
         """Return a node's last name in its directory, or else its inode."""
@@ -369,7 +378,7 @@ class Nodes:
         return At(parent.view, parent.inode, (node.name[1],))
 
     def _address(self, name: Name | None) -> At | None:
-        place = self.place(name)
+        place = self.place(name, is_checked=True)
         return None if place is None else At(place[0].view, place[0].inode, place[1], follow=False)
 
     def directories(self, node: Node) -> list[Node]:
@@ -397,19 +406,21 @@ class Nodes:
         self.touch(node)
         if before is None and node.name is None:
             self._named[name] = node
-            node.name, node.named_ns = name, now_ns
+            node.bind(name, now_ns)
             return
         if before is not node:
             if before is not None:
-                self.drop(*name)
-                before.former = name
+                self.lose(before, name)
             self._named[name] = node
         if node.is_directory and node.name is not None and node.name != name:
+            self.on_move(node)
             self.drop(*node.name)
         node.bind(name, now_ns)
 
-    def place(self, name: Name | None) -> tuple[Node, Components] | None:
-        """Return a name's path, and the top that it begins at.
+    def place(
+        self, name: Name | None, *, is_checked: bool = False
+    ) -> tuple[Node, Components] | None:
+        """Return a name's path, and its top. With `is_checked`, a displaced node is a top.
 
         Return None without a name, and if it has no path or one that is too long to check.
         """
@@ -417,7 +428,7 @@ class Nodes:
             return None
         parts = [name[1]]
         above = self._nodes.get(name[0])
-        while above is not None and not above.is_top:
+        while above is not None and not (above.is_top or (is_checked and above.is_displaced)):
             if above.name is None or len(parts) > DEPTH_MAX:
                 return None
             directory, part = above.name

@@ -97,8 +97,9 @@ class SnapshotFilesystem(LiveFilesystem):
 
     # ------------------------------------------------------------ names and attributes
 
-    def lookup_at_once(self, parent: int, name: bytes) -> Entry | None:
+    def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
         """Return what `lookup` would. Raises NotFound."""
+        del who
         directory = self.nodes.get(parent)
         directory.is_searched = True
         if (found := self._metadata.named(directory, name)) is not None:
@@ -109,7 +110,7 @@ class SnapshotFilesystem(LiveFilesystem):
 
     async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
         """Return the inode of a name."""
-        return self.lookup_at_once(parent, name) or self._named(
+        return self.lookup_at_once(who, parent, name) or self._named(
             parent, await self._metadata.look_up(who, self.nodes.get(parent), name)
         )
 

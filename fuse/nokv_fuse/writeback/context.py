@@ -47,7 +47,7 @@ class OverlayContext:
 
     def inode(self, overlay: Overlay, node: Node) -> Inode:
         """Return the inode of a node. Raises NeedsCluster if the node is outdated."""
-        if node.is_retired or node.is_displaced:
+        if node.is_retired or self.live.moves.above(node):
             raise NeedsCluster
         inode = overlay.inode(node.inode)
         if not self._is_current(node, inode):

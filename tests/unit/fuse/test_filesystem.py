@@ -13,7 +13,7 @@ from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.writeback.filesystem import WriteBackFilesystem
 
-SNAPSHOT_ONLY = {"lookup_at_once", "readlink_at_once", "readdir_at_once", "lseek_at_once"}
+SNAPSHOT_ONLY = {"readlink_at_once", "readdir_at_once", "lseek_at_once"}
 
 
 def methods(kind: type) -> set[str]:
@@ -24,7 +24,8 @@ def methods(kind: type) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "defaults"), [(LiveFilesystem, {"fsyncdir"}), (WriteBackFilesystem, set())]
+    ("kind", "defaults"),
+    [(LiveFilesystem, {"fsyncdir"}), (WriteBackFilesystem, {"lookup_at_once"})],
 )
 def test_no_operation_is_left_to_its_default_by_mistake(kind: type, defaults: set[str]) -> None:
     left = {one for one in methods(Filesystem) if getattr(kind, one) is getattr(Filesystem, one)}

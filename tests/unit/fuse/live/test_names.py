@@ -44,7 +44,7 @@ def test_open_notices_that_another_node_replaced_the_file_or_a_directory_above()
         await client.mkdir("/d")
         await client.write_bytes("/d/f", b"old")
         directory = await fs.lookup(ROOT, 1, b"d")
-        for _ in range(LOOKUPS_MAX + 1):  # then the kernel may use the name without asking
+        for _ in range(LOOKUPS_MAX + 1):  # then the lookup reads no map
             old = await fs.lookup(ROOT, directory.node, b"f")
         await client.rename("/d", "/moved")
         await client.mkdir("/d")

@@ -18,7 +18,7 @@ from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.types.reads import Lookup
 from nokv_fuse.files.publishing import inline_limit
 from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.metadata import listing
+from nokv_fuse.metadata import listing, moves
 from nokv_fuse.metadata import lookup as opening
 from nokv_fuse.metadata.cache import SCAN
 from nokv_fuse.values import Changes, Listed, Who
@@ -274,16 +274,16 @@ def test_writing_a_file_does_not_ask_for_its_capabilities_each_time() -> None:
     run(test)
 
 
-def test_attributes_that_are_asked_for_again_and_again_are_cached() -> None:
+def test_the_name_of_a_file_never_has_a_lifetime() -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         entries = [await fs.lookup(ROOT, 1, b"f") for _ in range(4)]
-        assert [entry.name_s for entry in entries] == [0.0, 0.0, LONG_S, LONG_S]
+        assert [entry.name_s for entry in entries] == [0.0] * 4
         assert {entry.valid_s for entry in entries} == {LONG_S}
         await other.write_bytes("/f", b"new")
-        assert await read(fs, entries[0].node) == b"new"  # the name was valid: no lookup
-        assert (await fs.lookup(ROOT, 1, b"f")).name_s == 0.0
+        assert await read(fs, entries[0].node) == b"new"
+        assert (await fs.create(ROOT, 1, b"g", 0o644, 0, os.O_RDWR))[0].name_s == 0.0
 
     run(test)
 
@@ -293,11 +293,9 @@ def test_a_program_that_only_asks_for_attributes_gets_no_maps() -> None:
         for number in range(12):
             await other.write_bytes(f"/{number}", b"x")
         entries = [await fs.lookup(ROOT, 1, b"%d" % number) for number in range(12)]
-        assert [entry.name_s for entry in entries] == [0.0] * SCAN + [LONG_S] * (12 - SCAN)
         asked = [one.read for one in cluster.nodes[0].reads if isinstance(one.read, Lookup)]
         assert [one.map_bytes for one in asked[SCAN - 12 :]] == [0] * (12 - SCAN)
         assert await read(fs, entries[-1].node) == b"x"
-        assert (await fs.lookup(ROOT, 1, b"0")).name_s == 0.0
 
     run(test)
 
@@ -407,7 +405,9 @@ def test_a_new_file_is_found_in_a_directory_that_took_the_place_of_another() -> 
     run(test)
 
 
-def test_a_program_can_work_in_a_directory_that_was_moved() -> None:
+def test_a_program_can_work_in_a_directory_that_was_moved(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "LATE_S", -LONG_S)
+
     async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.mkdir("/d")
@@ -420,9 +420,9 @@ def test_a_program_can_work_in_a_directory_that_was_moved() -> None:
             with nullcontext() if is_again else pytest.raises(Stale):
                 await fs.mkdir(ROOT, directory, b"new", 0o755, 0)
         assert await other.is_dir("/moved/new")
-        node = (await fs.lookup(ROOT, directory, b"f")).node
+        node = (await fs.lookup(OTHER_THREAD, directory, b"f")).node
         with pytest.raises(Stale):
-            await fs.open(ROOT, node, os.O_RDONLY)
+            await fs.open(OTHER_THREAD, node, os.O_RDONLY)
         node = (await fs.lookup(ROOT, directory, b"f")).node
         assert await read(fs, node) == b"here"
 

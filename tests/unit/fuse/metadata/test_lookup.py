@@ -6,17 +6,21 @@ import os
 
 import pytest
 from tests.unit.client.loopback import Cluster
+from tests.unit.fuse import calls
 from tests.unit.fuse.calls import ROOT, close, write
 from tests.unit.fuse.live.test_open_create import USER, read, run
 
 from nokv.client import AsyncClient
-from nokv.errors import NotFound
+from nokv.errors import NotFound, Stale
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import ReadDir
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.metadata import cache
+from nokv_fuse.metadata import cache, moves
 from nokv_fuse.values import Changes, Who
 
 FILES = 600
+UNSEEN = Who(0, 0, 0)
 
 
 @pytest.fixture(autouse=True)
@@ -47,23 +51,67 @@ def test_names_in_order_are_read_in_pages(who: Who) -> None:
     run(test)
 
 
-def test_attributes_in_order_are_read_in_pages() -> None:
+def test_a_scan_repeats_names_removes_them_and_enters_a_directory_without_reads() -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         directory = await prepare(other, fs)
-        await other.link("/d/0500", "/link")
-        nodes = [(await fs.lookup(USER, directory, b"%04d" % n)).node for n in range(FILES)]
-        await other.chmod("/d/0100", 0o600)
-        await other.rename("/d/0200", "/d/0201")
-        del nodes[201]
-        expected = [one.attr async for one in other.scandir("/d", attrs=True)]
-        before = cluster.reads
-        found = [(await fs.getattr(ROOT, node, None)).attr for node in nodes[:499]]
-        assert cluster.reads - before < 30
-        assert found == expected[:499]
-        await fs.unlink(Who(0, USER.gid, USER.pid), 1, b"link")
-        assert (await fs.getattr(ROOT, nodes[499], None)).attr.nlink == 1
+        await other.mkdir("/e")
+        await other.write_bytes("/e/f", b"")
+        second, before = (await fs.lookup(ROOT, 1, b"e")).node, cluster.reads
+        for name in (b"%04d" % number for number in range(100)):
+            entry = await fs.lookup(ROOT, directory, name)
+            again = fs.lookup_at_once(ROOT, directory, name)
+            assert again == entry or name < b"0020"
+            await fs.unlink(ROOT, directory, name)
+        assert cluster.reads - before < 20
+        with pytest.raises(NotFound):
+            await fs.lookup(ROOT, directory, name)
+        listed = await fs.readdir((await fs.opendir(ROOT, second)).handle, 2, plus=True)
+        assert [one.entry and one.entry.name_s for one in listed] == [0.0]
+        assert fs.lookup_at_once(USER, second, b"f") is None
+        assert fs.lookup_at_once(ROOT, second, b"f") is not None
 
     run(test)
+
+
+@pytest.mark.parametrize("has_predicate", [True, False])
+@pytest.mark.parametrize("call", ["unlink", "truncate", "link", "setxattr"])
+def test_a_change_checks_the_path_that_a_page_has_answered(
+    call: str, has_predicate: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_predicate:
+        monkeypatch.setattr(moves, "LEADS_TO_FORMAT", STATE_FORMAT + 1)
+        monkeypatch.delattr(moves, "LeadsTo")
+
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        directory = await prepare(other, fs)
+        for number in range(30):
+            await fs.lookup(UNSEEN, directory, b"%04d" % number)
+        await other.rename("/d", "/moved")
+        who, before = UNSEEN, await other.stat("/moved/0030")
+        node = (await fs.lookup(who, directory, b"0030")).node
+        assert not fs.nodes.get(directory).is_displaced
+        with pytest.raises(Stale):
+            await {
+                "unlink": lambda: fs.unlink(who, directory, b"0030"),
+                "truncate": lambda: fs.setattr(who, node, Changes(size=1), None),
+                "link": lambda: fs.link(who, node, 1, b"link"),
+                "setxattr": lambda: fs.setxattr(who, node, b"user.a", b"", 0),
+            }[call]()
+        assert await other.stat("/moved/0030") == before
+
+    run(test)
+
+
+def test_a_new_version_makes_the_kernel_drop_the_attributes_of_older_replies() -> None:
+    forgotten: list[int] = []
+
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        for data in b"old", b"new":
+            await other.write_bytes("/f", data)
+            nodes = {(await fs.lookup(ROOT, 1, b"f")).node for _ in range(3)}
+        assert forgotten == list(nodes)
+
+    calls.run(test, kernel=Notifications(forget_attributes=forgotten.append))
 
 
 @pytest.mark.parametrize("renames", [False, True])
