@@ -83,7 +83,7 @@ class Entry(Struct, frozen=True, gc=False):
     node: int
     """The kernel's id of the inode. Each `Entry` of a name counts as one lookup (`forget`)."""
     ino: int
-    """st_ino: the same on every machine, and different for every file of the volume."""
+    """st_ino: different for every file of the volume. See `nodes.st_ino` and `Node.ino`."""
     attr: Attr
     """The attributes, with the unpublished changes of this mount."""
     valid_s: float

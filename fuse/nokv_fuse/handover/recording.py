@@ -196,6 +196,7 @@ def _node_row(node: Node) -> rows.NodeRow:
         node.acl_groups,
         node.ctimes,
         kept[0] if kept is not None and node.is_directory and not kept[0].nlink else None,
+        node.ino,
     )
 
 

@@ -193,6 +193,7 @@ def _node(row: rows.NodeRow) -> Node:
         *(row.id, row.view, row.inode, row.lookups, row.name, row.named_ns, row.links, row.former),
         is_directory=row.is_directory,
         is_retired=row.is_retired,
+        ino=row.ino,
         gid=row.gid,
         acl_groups=row.acl_groups,
         children=row.children,

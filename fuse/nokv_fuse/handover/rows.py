@@ -92,6 +92,7 @@ class NodeRow(Plain, tag=2):
     ctimes: Ctimes
     removed: Attr | None
     """The attributes of a removed directory."""
+    ino: int = 0
 
 
 class Forgotten(Plain, tag=3):

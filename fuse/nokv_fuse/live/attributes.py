@@ -14,7 +14,7 @@ from nokv.types.results import Made, Result
 from nokv_fuse.files.file import File
 from nokv_fuse.kernel.callers import uses_descriptor
 from nokv_fuse.live.context import Context
-from nokv_fuse.metadata.nodes import Node, st_ino
+from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import ROOT_NODE, UNCHANGED, Changes, Entry, Who
 
 
@@ -39,7 +39,7 @@ class Attributes(Context):
         """Do `Moves.check` unless the call names a descriptor: the kernel would not repeat it."""
         if not self.moves.above(node):
             return
-        has_no_path = uses_descriptor(who.pid, st_ino(node.view, node.inode))
+        has_no_path = uses_descriptor(who.pid, self.entries.ino(node))
         if has_no_path is None:
             file = self.table.files.get(node.id)
             is_listed = any(one.node is node for one in self.listings.values())

@@ -64,7 +64,7 @@ class Entries:
         node = self.nodes.give(attr, parent, name, now_ns)
         if node.id not in files:
             self.cache.give(node, attr, hole_bytes, now_ns)
-            ino, shown = st_ino(attr.view, attr.inode, self.snapshot), with_ctime(attr, node.ctimes)
+            ino, shown = self.ino(node), with_ctime(attr, node.ctimes)
             return Entry(
                 node.id,
                 ino,
@@ -108,9 +108,7 @@ class Entries:
         file = self.table.files.get(node.id)
         stored = attr.size - hole_bytes if file is None else file.stored_bytes
         shown = self._owned(with_ctime(attr, node.ctimes if file is None else file.contents.ctimes))
-        return Entry(
-            node.id, st_ino(attr.view, attr.inode), shown, self.cache.valid_s, None, stored
-        )
+        return Entry(node.id, self.ino(node), shown, self.cache.valid_s, None, stored)
 
     async def current(self, entry: Entry) -> Entry:
         """Return an entry with the current size, after the kernel has dropped a stale last page."""
@@ -128,13 +126,17 @@ class Entries:
             closed = [one for one in old if one.id not in self.table.files]
             self.table.shared.kernel.forget_files(closed)
 
+    def ino(self, node: Node) -> int:
+        """Return st_ino of a node."""
+        return node.ino or st_ino(node.view, node.inode, self.snapshot)
+
     def _shown(self, node: Node, attr: Attr, valid_s: float, file: File | None = None) -> Entry:
         file = file or self.table.files.get(node.id)
         if file is not None:
             attr, stored = file.contents.shown(), file.stored_bytes
         else:
             attr, stored = with_ctime(attr, node.ctimes), stored_bytes(attr, node.holes)
-        ino = st_ino(attr.view, attr.inode, self.snapshot)
+        ino = node.ino or st_ino(attr.view, attr.inode, self.snapshot)
         return Entry(node.id, ino, self._owned(attr), valid_s, self._name_s(attr), stored)
 
     def _name_s(self, attr: Attr) -> float | None:

@@ -96,6 +96,8 @@ class Node(Struct, eq=False, gc=False):
     """Whether paths begin here: the root of the mount, and a directory that covers another one."""
     is_retired: bool = False
     """Whether it is a file's former contents. The current ones get another node."""
+    ino: int = 0
+    """Its st_ino if a retired node had the usual one; else 0. `tail -F` waits for another."""
     is_searched: bool = False
     """Whether the kernel has looked up a name in the directory since it was last opened."""
     is_displaced: bool = False
@@ -209,6 +211,8 @@ class Nodes:
         self._nodes: dict[int, Node] = {self.root.id: self.root}
         self._inodes: dict[int, Node] = {}
         """By `_key`."""
+        self._retired: dict[int, Node] = {}
+        """The retired nodes that have the usual st_ino of their file, by `_key`."""
         self._named: dict[Name, Node] = {}
         self._next = self.root.id + 1
         self._checked = 0
@@ -269,6 +273,8 @@ class Nodes:
             number = self._next
             self._next = number + 1
             node = self._inodes[key] = self._nodes[number] = Node(number, attr.view, attr.inode)
+            if key in self._retired:  # no snapshot has such a number
+                node.ino = st_ino(attr.view, attr.inode, 1 << 63 | attr.version)
         node.lookups += 1
         node.gid, node.children = attr.gid, attr.children
         node.is_directory = attr.mode >> 12 == DIRECTORY
@@ -288,6 +294,8 @@ class Nodes:
             self._nodes[node.id] = node
             if not node.is_retired:
                 self._inodes[_key(node.view, node.inode)] = node
+            elif not node.ino:
+                self._retired[_key(node.view, node.inode)] = node
             for name in node.names:
                 self._named[name] = node
 
@@ -313,6 +321,10 @@ class Nodes:
         node.is_retired, key = True, _key(node.view, node.inode)
         if self._inodes.get(key) is node:
             del self._inodes[key]
+        if node.id in self._nodes and not node.ino:
+            self._retired[key] = node
+        elif self._retired.get(key) is node:
+            del self._retired[key]
         self.touch(node)
 
     def revive(self, node: Node) -> None:

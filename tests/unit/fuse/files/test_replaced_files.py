@@ -60,6 +60,23 @@ def test_each_way_to_learn_of_it(way: str, *, appended: bool) -> None:
     run(test)
 
 
+def test_the_path_has_another_number_while_the_old_contents_are_open() -> None:
+    async def test(_, client, fs) -> None:
+        entries, handles = [], []
+        for data in OLD, NEW, OLD:
+            await client.write_bytes("/f", data)
+            entries.append(await fs.lookup(ROOT, 1, b"f"))
+            handles.append((await fs.open(ROOT, entries[-1].node, os.O_RDONLY)).handle)
+        assert len({one.ino for one in entries}) == 3
+        for entry, handle in zip(entries, handles, strict=True):
+            assert (await fs.getattr(ROOT, entry.node, handle)).ino == entry.ino
+            await close(fs, handle)
+            fs.forget(entry.node, 1)
+        assert (await fs.lookup(ROOT, 1, b"f")).ino == entries[0].ino
+
+    run(test)
+
+
 def test_old_pages_are_kept_by_no_open_until_the_kernel_has_dropped_them() -> None:
     async def test(_, client, fs) -> None:
         node, handle = await reading(client, fs)
