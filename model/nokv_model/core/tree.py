@@ -57,6 +57,8 @@ class Inode:
     imported: ForeignObject | None = None
     """The object that has exactly the file's bytes."""
     etag: str = ""
+    copied: int | None = None
+    """The generation with which a copy last replaced another one."""
     target: bytes = b""
     entries: dict[bytes, Key] = field(default_factory=dict)
     """Name -> inode. If that is in another view, it is that view's root, and the entry a graft."""
@@ -383,6 +385,7 @@ class Forest:
             sha256=inode.sha256,
             parent=parent[1] if parent and parent[0] == inode.view else 0,
             acls=(inode.access_acl is not None) + 2 * (inode.default_acl is not None),
+            is_copied=inode.copied == inode.generation,
             is_imported=bool(inode.imported),
             etag=inode.etag,
         )

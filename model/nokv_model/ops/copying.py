@@ -9,7 +9,7 @@ from nokv.errors import (
 )
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
+from nokv.types.formats import COPIED_FORMAT, S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -39,6 +39,8 @@ def copy(step: Step, op: Copy) -> Published:
             raise AlreadyExists(message)
         inode = step.forest.inodes[parent.entries[op.name]]
         access.require_writable_file(step.caller, inode, FROZEN)
+        if step.state.format >= COPIED_FORMAT:
+            inode.copied = step.version
         if not access.is_root(step.caller):
             step.clear_privileges(inode)
     else:

@@ -14,7 +14,7 @@ from nokv.errors import (
     NotSupported,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.formats import COPIED_FORMAT, SAFE_MERGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.values import At, Caller, InodeFlag
@@ -153,6 +153,8 @@ def refill(step: Step, op: Refill) -> None:
     if inode.size != source.size:
         step.resized(inode)
     _fill(step, source, inode)
+    if step.state.format >= COPIED_FORMAT and not (op.is_staged and op.source == op.target):
+        inode.copied = step.version
     step.touch(inode, modified=True)
     is_alike = (source.mode, source.uid, source.gid) == (inode.mode, inode.uid, inode.gid)
     if not access.is_root(step.caller) and not is_alike:

@@ -840,4 +840,5 @@ def make_attr(view: int, ino: int, inode: Inode, version: int) -> Attr:
         0 if inode.acls is None else bool(inode.acls.access) | bool(inode.acls.default) << 1,
         inode.imported != b"",
         inode.etag,
+        0 < inode.copied == inode.generation,
     )

@@ -234,6 +234,9 @@ SECRET_FORMAT: Final = 26
 LEADS_TO_FORMAT: Final = 27
 """From this format on, a command can require that a path still leads to an inode."""
 
+COPIED_FORMAT: Final = 27
+"""From this format on, a file shows that a copy has replaced its contents."""
+
 CACHED_LOCKS_FORMAT: Final = 27
 """From this format on, a mount can keep a lock between the locks of its programs."""
 

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from nokv.types.formats import ETAG_FORMAT, FOREIGN_FORMAT, TOKEN_FORMAT, since
+from nokv.types.formats import COPIED_FORMAT, ETAG_FORMAT, FOREIGN_FORMAT, TOKEN_FORMAT, since
 
 ACCESS_LIST = b"system.posix_acl_access"
 DEFAULT_LIST = b"system.posix_acl_default"
@@ -166,11 +166,13 @@ class Attr(Lenient, frozen=True):
     """Whether the contents came from an import, even if they were since copied into the volume."""
     etag: Annotated[str, since(ETAG_FORMAT)] = ""
     """The ETag that the S3 gateway gave these contents; empty if they were written otherwise."""
+    is_copied: Annotated[bool, since(COPIED_FORMAT)] = False
+    """Whether a copy or a merge has put these contents in the place of earlier ones."""
 
     @property
     def is_whole(self) -> bool:
-        """Whether a publish or an import has made its contents at once, not changes in place."""
-        return bool(self.sha256) or self.is_imported
+        """Whether a publish, import or copy has made its contents at once, not changes in place."""
+        return bool(self.sha256) or self.is_imported or self.is_copied
 
 
 class ObjectPart(Strict, frozen=True):

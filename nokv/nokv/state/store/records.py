@@ -158,6 +158,8 @@ class Inode(Strict, frozen=True):
     `sha256`, a copy keeps it and a write clears it."""
     etag: Annotated[str, since(22)] = ""
     """From `SetEtag`. A copy keeps it and a write clears it."""
+    copied: Annotated[int, since(27)] = 0
+    """The last generation with which a copy or a merge replaced earlier contents."""
 
 
 class Dentry(Strict, frozen=True):

@@ -77,6 +77,24 @@ def test_the_path_has_another_number_while_the_old_contents_are_open() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("use", ["reads", "locks", "writes"])
+def test_a_copy_replaces_a_file_however_its_source_was_written(use: str) -> None:
+    async def test(_, client, fs) -> None:
+        node, handle = await reading(client, fs)
+        if use == "locks":
+            await fs.lock(handle, Lock(LockKind.FLOCK, 1), wait=False)
+        elif use == "writes":
+            await fs.open(ROOT, node, os.O_WRONLY)
+        await close(fs, (await make(fs, b"source", NEW))[1])
+        await client.copy("/source", "/f")
+        assert (await fs.lookup(ROOT, 1, b"f")).attr.size == len(NEW)
+        assert await fs.read(handle, 0, 99_000) == (OLD if use == "reads" else NEW)
+        await client.append("/f", b"more")
+        assert not (await client.stat("/f")).is_whole
+
+    run(test)
+
+
 def test_old_pages_are_kept_by_no_open_until_the_kernel_has_dropped_them() -> None:
     async def test(_, client, fs) -> None:
         node, handle = await reading(client, fs)

@@ -50,7 +50,7 @@ from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
+from nokv.types.formats import COPIED_FORMAT, S3_FORMAT, SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -181,7 +181,7 @@ def copy(ctx: Context, op: Copy) -> Published:
     rows = _read_whole(body)
     drop_body(ctx, view, ino, inode)
     after = write_whole(ctx, body.found.inode, rows, view, ino, inode)
-    after = _labelled(ctx, body, view, ino, after)
+    after = as_replaced(ctx, _labelled(ctx, body, view, ino, after))
     if ctx.caller.uid:
         after = replace(after, mode=permissions.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)
@@ -266,6 +266,11 @@ def write_whole(
         imported=source.imported,
         etag=source.etag,
     )
+
+
+def as_replaced(ctx: Context, inode: Inode) -> Inode:
+    """Return the inode with the mark by which mounts leave its readers the earlier contents."""
+    return replace(inode, copied=ctx.version) if ctx.counters.format >= COPIED_FORMAT else inode
 
 
 def account(ctx: Context, view: int, ino: int, before: Inode, after: Inode) -> None:

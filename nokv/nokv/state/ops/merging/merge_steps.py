@@ -297,6 +297,8 @@ class _Copier:
         rows = self._chunks(source, found)
         drop_body(ctx, view, ino, before)
         after = copy.write_whole(ctx, new, rows, view, ino, before)
+        if not (op.is_staged and op.source == op.target):
+            after = copy.as_replaced(ctx, after)
         if ctx.caller.uid and (new.mode, new.uid, new.gid) != (after.mode, after.uid, after.gid):
             after = replace(after, mode=clear_privileges(ctx, after))
         if self._owner is not None and not (op.is_staged and op.source == op.target):
