@@ -44,7 +44,7 @@ pytestmark = pytest.mark.cluster
 STEPS = 10
 MORE = 40
 ON_MOUNTS = 150
-IN_SQLITE = 1000
+LONGER = {"sqlite": 1000, "paths": 3000}
 CHANGES = 40
 
 
@@ -149,6 +149,24 @@ from nokv_fuse.files import cached_locks
 # A mount returns its cached lock without the locks of its programs.
 cached_locks.ReturnLock = lambda view, inode, owner, held=(): ReturnLock(view, inode, owner)
 """,
+    "paths: names": """
+from nokv_fuse.live.kernel_entries import Entries
+
+# The kernel keeps the names of files for a second.
+Entries._name_s = lambda self, attr: None
+""",
+    "paths: moves": """
+from nokv_fuse.metadata.moves import Moves
+
+# A command does not depend on the path that its call has used.
+Moves.guard = lambda self, nodes, check, command: command(())
+""",
+    "paths: own changes": """
+from nokv_fuse.metadata.directory_cache import DirectoryCache
+
+# A mount keeps the attributes of a file that it has changed.
+DirectoryCache.drop_inode = lambda self, at, inode: None
+""",
     "appends": """
 from nokv_fuse.files.contents import Contents
 
@@ -176,7 +194,7 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
     def has_enough() -> bool:
         lines = [one for one in run.history.read_text().splitlines() if '"ok"' in one]
         if not caches:
-            return len(lines) >= (IN_SQLITE if name == "sqlite" else ON_MOUNTS)
+            return len(lines) >= LONGER.get(name, ON_MOUNTS)
         changes = sum('"write"' in one and '"note"' not in one for one in lines)
         return changes >= CHANGES and not WORKLOADS[name].is_void(run.history)
 
@@ -207,17 +225,18 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.fuse
-@pytest.mark.planted("campaign", "name")
-@pytest.mark.parametrize("name", IN_MOUNT)
+@pytest.mark.planted("campaign", "bug")
+@pytest.mark.parametrize("bug", IN_MOUNT)
 def test_a_workload_on_mounts_holds_and_finds_its_bug(
-    name: str, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    bug: str, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    name = bug.partition(":")[0]
     assert work_on_mounts(name, address, tmp_path / "held") == []
     with nokv.connect_sync(address) as fs:
         for snapshot in fs.snapshots.list():
             fs.snapshots.delete(snapshot.name)
         fs.remove_tree(f"/{name}")
-    (tmp_path / "sitecustomize.py").write_text(IN_MOUNT[name])
+    (tmp_path / "sitecustomize.py").write_text(IN_MOUNT[bug])
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     (found,) = work_on_mounts(name, address, tmp_path / "broken")
     assert found.operations

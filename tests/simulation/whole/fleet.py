@@ -3,7 +3,8 @@
     python -m tests.simulation.whole.fleet --machines 1000
 
 Each machine has a mount and eight ranks, with a certificate and the bucket's keys. Their loaders
-need no node. It exits with 1 if a call fails, a session ends, or the load causes an election.
+need no node. Each mount looks for the checkpoints just often enough to keep polling for recalls.
+It exits with 1 if a call fails, a session ends, or the load causes an election.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import random
 import statistics
 import tempfile
 import traceback
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -32,8 +34,12 @@ from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Ping
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import connect_context, files_from_environment
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.metadata import delegated_reads
+from nokv_fuse.values import ROOT_NODE, Who
 
 RANKS = 8
+LOOK_S = 8
 KEY = "0" * 32
 PART = bytes(5000)
 """Too large to be stored inline."""
@@ -66,13 +72,15 @@ class Client:
         core.router.credential.tls = "simulated"
         self.fs = AsyncClient(core, core.options)
 
-    async def start(self):
+    async def start(self, caches):
         """Send what a mount or `Dataset` sends. A machine's first rank fetches the manifest."""
         core, view = self.fs.core, self.fs.at("data")
         await core.start()
         if self.is_mount:
             core.router.connect_to_all()
             self.file = await self.fs.open("/data/train/0", "rb")
+            self.mount = LiveFilesystem(self.fs, delegates=caches, watches=False)
+            self.looking = asyncio.create_task(self.look())
             return
         snapshot = await leases.find_dataset(core, core.options, "data")
         if self.is_first:
@@ -81,6 +89,15 @@ class Client:
         await core.sources()
         await leases.keep_dataset(core, core.options, snapshot)
         await view.stat("/data")
+
+    async def look(self):
+        who = Who(0, 0, 1)
+        while True:
+            for name in (b"step-0", b"step-1"):
+                step = await self.mount.lookup(who, ROOT_NODE, name)
+                with suppress(FileNotFoundError):
+                    await self.mount.lookup(who, step.node, b"DONE")
+            await asyncio.sleep(LOOK_S)
 
     async def save(self, step):
         """Send about the commands of a rank's save. Later ones share bytes of its earlier file."""
@@ -100,12 +117,13 @@ class Client:
     async def check(self):
         await self.fs.utime("/")
         assert await self.fs.session_id() == self.session, "a session has ended"
+        assert not (self.is_mount and self.looking.done()), self.looking.exception()
 
     async def rest(self, seconds):
         await asyncio.sleep(seconds)
 
 
-async def play(loop, cluster, machines):
+async def play(loop, cluster, machines, caches):
     async def phase(label, work, *given):
         async def timed(client):
             await work(client, *given)
@@ -140,9 +158,10 @@ async def play(loop, cluster, machines):
     ]
     print(f"simulated, with {len(clients):,} clients:")
     first_term = term()
-    await phase("start", Client.start)
+    await phase("start", Client.start, caches)
     await phase("first checkpoint", Client.save, 0)
     await phase("training", Client.rest, 60)
+    print(f"{max(part.service.recalls.holders for part in cluster.parts.values()):,} mounts poll")
     await phase("second checkpoint", Client.save, 1)
     assert term() == first_term, "the load has caused an election"
     cluster.kill(cluster.leader_or(1))
@@ -154,29 +173,31 @@ async def play(loop, cluster, machines):
     )
 
 
-def simulate(folder, machines, costs):
+def simulate(folder, machines, costs, caches):
     gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
     loop = BusyLoop(random.Random(1), costs)
     loop.network._usual_s = 0.0004  # a mean round trip of 1 ms
     os.fdatasync = lambda _: loop.charge(costs.sync_s)
     rpc.limits, RpcConnection.check_certificate = lambda: LIMITS, lambda *_: None
+    delegated_reads.boot_ns = lambda: int(loop.time() * 1e9)
     simulated.SEGMENT_BYTES = 64 << 20
     cluster = simulated.Cluster(folder, loop, random.Random(1), settings={})
     cluster.is_old, cluster.store._errors, cluster.store._usual_s = False, 0.0, 0.015
-    loop.run_until_complete(loop.create_task(play(loop, cluster, machines)))
+    loop.run_until_complete(loop.create_task(play(loop, cluster, machines, caches)))
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--machines", type=int, default=1000)
-    machines = parser.parse_args().machines
+    parser.add_argument("--caches", action=argparse.BooleanOptionalAction, default=True)
+    given = parser.parse_args()
     with LocalCluster.start(1, tls=True) as real:
         costs = asyncio.run(measure_costs(real))
     print(
         f"costs: handshake {costs.handshake_s * 1e6:.0f} µs, socket {costs.socket_s * 1e6:.0f} µs"
     )
     with tempfile.TemporaryDirectory() as folder:
-        simulate(Path(folder), machines, costs)
+        simulate(Path(folder), given.machines, costs, given.caches)
 
 
 if __name__ == "__main__":

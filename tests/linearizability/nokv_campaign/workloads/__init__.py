@@ -14,6 +14,7 @@ from nokv_campaign.workloads.locks import Locks
 from nokv_campaign.workloads.merges import Merges
 from nokv_campaign.workloads.model.clients import ModelWorkload
 from nokv_campaign.workloads.opens import Opens
+from nokv_campaign.workloads.paths import Paths
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.restore import Restore
@@ -42,5 +43,6 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "sqlite": Databases,
     "appends": Appends,
     "opens": Opens,
+    "paths": Paths,
     "write-back": WriteBack,
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -24,3 +25,16 @@ async def call(work: Callable[[], T]) -> T:
         raise NotFound(str(error)) from error
     except OSError as error:
         raise OutcomeUnknown(f"{type(error).__name__}: {error}") from error
+
+
+async def below(directory: str, work: Callable[[int], T]) -> T:
+    """Run calls with a directory's descriptor, so that no name seems absent without a mount."""
+
+    def run() -> T:
+        top = os.open(directory, os.O_PATH)
+        try:
+            return work(top)
+        finally:
+            os.close(top)
+
+    return await call(run)

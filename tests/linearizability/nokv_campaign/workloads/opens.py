@@ -5,20 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 from nokv.errors import NokvError, NotFound
 from nokv.mounts import STATS_XATTR
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.files import call
+from nokv_campaign.workloads.files import below
 from nokv_campaign.workloads.workload import Workload
-
-T = TypeVar("T")
 
 TOP: Final = "/opens"
 GROUPS: Final = tuple(f"group-{number}" for number in range(12))
@@ -76,14 +74,14 @@ class Opens(Workload):
             await asyncio.sleep(CHANGE_S)
         elif chance < CHANGING:
             value = ABSENT if kind < 0.3 else client.new_value()
-            work = _in_top(client.mount, lambda top: _replace(top, path, value))
+            work = below(f"{client.mount}{TOP}", lambda top: _replace(top, path, value))
             await client.do("write", value, work, key=path)
         elif chance < CHANGING + COUNTING:
             with suppress(NokvError):  # It is not mounted at the moment.
-                mount, counters = await _in_top(client.mount, _counters)
+                mount, counters = await below(f"{client.mount}{TOP}", _counters)
                 client.note("write", counters, key=f"{COUNTERS}{mount}")
         else:
-            found = _in_top(client.mount, lambda top: _read(top, path, lists=kind < 0.2))
+            found = below(f"{client.mount}{TOP}", lambda top: _read(top, path, lists=kind < 0.2))
             await client.do("read", None, found, key=path, shown=str)
 
     async def finish(self, client: Client) -> None:
@@ -179,19 +177,6 @@ def _value(path: str, data: bytes) -> str:
 
 
 # ---------------------------------------------------------------- system calls
-
-
-async def _in_top(mount: Path, work: Callable[[int], T]) -> T:
-    """Run system calls below the top, so that no name seems absent while nothing is mounted."""
-
-    def run() -> T:
-        top = os.open(f"{mount}{TOP}", os.O_PATH)
-        try:
-            return work(top)
-        finally:
-            os.close(top)
-
-    return await call(run)
 
 
 def _read(top: int, path: str, *, lists: bool) -> str:
