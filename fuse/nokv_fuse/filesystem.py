@@ -2,7 +2,7 @@
 
 | implementation | in | serves |
 |---|---|---|
-| `LiveFilesystem` | `live/filesystem.py` | a plain mount, also with `--cache-metadata` |
+| `LiveFilesystem` | `live/filesystem.py` | a plain mount |
 | `WriteBackFilesystem` | `writeback/filesystem.py` | `--write-back` |
 | `SnapshotFilesystem` | `snapshot/filesystem.py` | `--snapshot` |
 | `SnapshotDirectory` | `snapshot/dot_nokv.py` | the directories `.nokv` and `.nokv/snapshots` |

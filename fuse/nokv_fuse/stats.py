@@ -88,7 +88,7 @@ class Stats(Struct, kw_only=True):
     """Reads that failed because an object is missing or does not match its checksums."""
     cache: CacheStats | None = None
     delegations: int | None = None
-    """Directories that are kept in memory; None without `--cache-metadata`."""
+    """Directories that are kept in memory; None without the metadata cache."""
     metadata_hits: int = 0
     """Reads that this memory answered."""
     write_back: WriteBackStats | None = None
