@@ -12,6 +12,7 @@
     python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
     python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
+    python -m bench defaults crowd --against DIR    what the caches of mounts can slow down
     python -m bench ceiling --work samples     the most that one mount delivers, beside JuiceFS
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
@@ -56,6 +57,7 @@ from bench.harness.run import Bench
 from bench.mounts import (
     cached_reads,
     ceiling,
+    defaults,
     delegations,
     distance,
     dlio,
@@ -83,6 +85,8 @@ GROUPS: Final = {
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
     "warm": Group(cached_reads.run, 1.0),
+    "defaults": Group(defaults.run, 1.0),
+    "crowd": Group(defaults.crowd, 1.0, 2),
     "ceiling": Group(ceiling.run, 1.0, 5),
     "write-back": Group(write_back.run, 1.0),
     **{
@@ -200,7 +204,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, ceiling, commands, programs, dlio and fleet",
+        help="a column in distance, ceiling, commands, programs, defaults, crowd, dlio and fleet",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")

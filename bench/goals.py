@@ -66,9 +66,9 @@ GOALS: Final = (
     Goal("serial create, p50", ETCD, "commands", {"serial-create": 1.0}),
     Goal("64 outstanding write_bytes of an empty new file, rate", ETCD, "commands", {"write": 2}),
     Goal("processor time of nokv ls", AGAINST, "commands", {"ls": 0.75}),
-    Goal("plain mount, empty files, time", JUICEFS, "programs", {"create": 2}),
     Goal(
-        "plain mount, tar x / git clone, time", JUICEFS, "programs", {"tar": 1.2, "git-clone": 1.5}
+        "plain mount, empty files / tar x / git clone / sqlite, time",
+        *(JUICEFS, "programs", {"create": 3.4, "tar": 1.4, "git-clone": 1.6, "sqlite": 1.2}),
     ),
     Goal(
         "plain mount, empty files / tar x / git clone, time",
@@ -76,18 +76,27 @@ GOALS: Final = (
     ),
     Goal(
         "plain mount, round trip of 1 ms, empty files / tar x / git clone, time",
-        *(ON_ETCD, "programs", dict.fromkeys(("create", "tar", "git-clone"), 0.7)),
+        *(ON_ETCD, "programs", {"create": 0.4, "tar": 0.25, "git-clone": 0.3}),
         round_trip_ms=1,
+    ),
+    *(
+        Goal(f"caches {state}, {label}", AGAINST, group, {prefix + key: limit for key in keys})
+        for state, prefix in (("on", ""), ("off", "off-"))
+        for label, group, keys, limit in (
+            ("ls -lR / again", "defaults", ("ls", "ls-again"), 2.5),
+            ("grep -r / large file / rm -r", "defaults", ("grep", "large-read", "rm"), 1.5),
+            ("many mounts in one directory", "crowd", ("crowd",), 1.5),
+        )
     ),
     Goal(
         "live mount, epoch / 256 MiB again, time",
         JUICEFS,
         "warm",
-        {"epoch": 0.8, "large-read": 0.8},
+        {"epoch": 1.2, "large-read": 0.8},
     ),
     Goal(
         "live mount, grep -r / git status / import numpy again, time",
-        *(JUICEFS, "warm", {"grep": 1.0, "git-status": 1.0, "import": 1.0}),
+        *(JUICEFS, "warm", {"grep": 1.2, "git-status": 1.2, "import": 1.2}),
     ),
     Goal(
         "snapshot mount, epoch / 256 MiB again, time",

@@ -202,6 +202,7 @@ LOADS: Final[dict[str, Load]] = {
     "list-attributes": _list("attributes"),
     "clone": _clone,
     "tar": _run("tar", "-xf", f"{SOURCES}/tree.tar"),
+    "ls": _run("ls", "-lR", "tree"),
     "rm": _run("rm", "-r", "tree"),
     "git-clone": _run("git", "clone", "-q", "--no-local", f"{SOURCES}/tree", "tree"),
     "git-status": _run("git", "-C", "tree", "status", "--short"),

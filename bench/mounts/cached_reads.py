@@ -1,4 +1,4 @@
-"""Reading the same files again: a live mount and a snapshot mount, with their caches."""
+"""Reading the same files again: a live mount without options, and a mounted snapshot."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def run(bench: Bench) -> list[Line]:
     with ExitStack() as stack:
         path = bench.scratch(stack)
         caching = f"--cache-dir={path / 'cache'}"
-        if not (found := programs.places(bench, stack, caching, "--cache-metadata")):
+        if not (found := programs.places(bench, stack)):
             return []
         found.stores.append(path / "cache")
         file_loads.prepare(bench.scratch(stack), files)

@@ -1,4 +1,4 @@
-"""The metadata cache's cost for the leader and writers, and how soon a mount sees a change."""
+"""The metadata cache's cost for the leader and writers."""
 
 from __future__ import annotations
 
@@ -6,17 +6,14 @@ import asyncio
 import resource
 import time
 from contextlib import AsyncExitStack, ExitStack
-from pathlib import Path
 from typing import Final
 
 import nokv
 from bench.harness.processes import cpu_s, shard_pids
 from bench.harness.report import Row
 from bench.harness.run import SYNC, Bench
-from nokv import mounts
 from nokv.client.fs import AsyncClient
 from nokv.client.inner import boot_ns, expect
-from nokv.errors import ConfigError
 from nokv.local.cluster import LocalCluster
 from nokv.types.delegations import HOLDERS_MAX, LEASE_S, Delegate
 from nokv.wire.rpc import RecallsReply
@@ -24,12 +21,10 @@ from nokv_fuse.metadata.delegations import Delegations
 
 MOUNTS: Final = 1000
 CHANGES: Final = 21
-SETTLE_S: Final = 1.3
-"""After this time, the kernel has asked a mount for attributes twice."""
 
 
 async def run(bench: Bench) -> None:
-    """Measure with simulated mounts, then with real ones."""
+    """Measure with simulated mounts."""
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3)
         async with nokv.connect(cluster.addresses) as fs:
@@ -37,15 +32,6 @@ async def run(bench: Bench) -> None:
             rows = [await _first_change(fs, "nobody caches", 0)]
             rows += await _simulated(bench, cluster, fs, 1)
             rows += await _simulated(bench, cluster, fs, MOUNTS)
-            try:
-                mounts.check()
-            except ConfigError as error:
-                print(f"mounts: NOT MEASURED: {error}")
-            else:
-                for options in ((), ("--cache-metadata",)):
-                    top = bench.scratch(stack) / "mount"
-                    with bench.builds[0].mounted(cluster.addresses, top, *options):
-                        rows += await _delays(fs, top, " ".join(options) or "plain")
     bench.show("delegations", "The metadata cache", rows)
 
 
@@ -87,26 +73,3 @@ async def _first_change(fs: AsyncClient, who: str, holders: int) -> Row:
         await fs.create(f"{path}/new")
         row.values.append((time.perf_counter() - start_s) * 1e3)
     return row
-
-
-async def _delays(fs: AsyncClient, top: Path, kind: str) -> list[Row]:
-    """Return the time from the answer to another client's write until stat(2) shows it."""
-    rows = [Row(f"{kind} mount: {one} change until stat", "ms", "", 3) for one in ("first", "next")]
-    for turn in range(CHANGES // 3):
-        name = f"seen{kind}-{turn}"
-        await fs.publish(f"/{name}", {"file": b""})
-        end_s = time.perf_counter() + SETTLE_S + turn / 7
-        while time.perf_counter() < end_s:
-            _size(top / name / "file")
-        for size, row in enumerate(rows, 1):
-            await fs.write_bytes(f"/{name}/file", bytes(size))
-            start_s = time.perf_counter()
-            while _size(top / name / "file") != size:
-                pass
-            row.values.append((time.perf_counter() - start_s) * 1e3)
-    return rows
-
-
-def _size(path: Path) -> int:
-    time.sleep(0.0002)
-    return path.stat().st_size

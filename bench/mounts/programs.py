@@ -45,6 +45,7 @@ STEPS: Final = (
     Step("tar", "tar x, {:,} source files", "write"),
     Step("rm", "rm -r, {:,} source files", "write", after="tar"),
     Step("git-clone", "git clone, {:,} source files", "write"),
+    Step("sqlite", "{:,} sqlite transactions", "write", 300),
     Step("git-status", "git status, again", "again", after="git-clone"),
     Step("grep", "grep -r, again", "again", after="git-clone"),
     Step("import", "import numpy, again", "again"),
