@@ -70,6 +70,7 @@ def snapshot_create(step: Step, op: SnapshotCreate) -> SnapshotMade:
     directory = Resolver(step.forest, step.caller).parent(op.at)
     access.require(step.caller, directory, R | X)
     require_may_hold(step, directory, op.ttl_ns)
+    _require_few(step.forest.views_below(directory))
     if op.name in step.state.snapshots:
         message = "a snapshot of that name"
         raise AlreadyExists(message)
