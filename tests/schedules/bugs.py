@@ -35,16 +35,18 @@ def plant(what: str, place: tuple[Any, str], *programs: tuple[str, str], **how: 
 
 
 @plant(
-    "open uses a name that the kernel has kept",
-    (Lookups, "_names"),
+    "a lookup trusts the name that the kernel knows",
+    (Lookups, "_ask"),
     ("A", "rename f h; rename g f"),
     ("B", "open f; read"),
     files=(("f", "00"), ("g", "gg")),
     before=(("B", "stat f; stat f; stat f"),),
 )
-def stale_name(original: Any, *arguments: Any) -> Any:
-    del original, arguments
-    return []
+async def stale_name(original: Any, lookups: Any, *arguments: Any) -> Any:
+    directory, name = arguments[-2:]
+    if (node := lookups._nodes.named(directory.id, name)) is None:
+        return await original(lookups, *arguments)
+    return await lookups._requests.attributes(node.at), await lookups._requests.body(node.at)
 
 
 @plant(
