@@ -49,6 +49,11 @@ class Attributes(Context):
         if not has_no_path:
             await self.moves.check(who.pid, node)
 
+    async def _find_moves(self, node: Node) -> None:
+        """Check the path of an open file under write-back, where no LOOKUP may have done so."""
+        if self.table.shared.journal is not None and node.id in self.table.files:
+            await self.moves.find(node)
+
     async def _change_inode(self, who: Who, node: Node, op: Op) -> Result:
         """Run a command, unless the call has found the inode by a path that leads elsewhere."""
         return await self.moves.guard(
@@ -98,6 +103,7 @@ class Attributes(Context):
         if handle is not None:
             self.table.use(handle, writes=truncates)
         else:
+            await self._find_moves(self.nodes.get(node))
             await self._check_path(who, self.nodes.get(node))
         found, file = self.nodes.get(node), self.table.files.get(node)
         if file is None or file.is_retired:

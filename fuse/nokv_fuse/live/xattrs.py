@@ -127,6 +127,7 @@ class Xattrs(Attributes):
         file = self.table.files.get(node.id)
         if file is not None and file.contents.has_unpublished({"mode"}):
             await file.publish()  # an ACL contains the mode
+        await self._find_moves(node)
         self.cache.xattrs_changed(node, (await self._change_inode(who, node, op)).version)
 
 

@@ -54,6 +54,11 @@ class OverlayContext:
             raise NeedsCluster
         return inode
 
+    def reached(self, overlay: Overlay, node: Node) -> Inode:
+        """Return the inode of a node that a change may have found by a path."""
+        self.check_path(overlay, node)
+        return self.inode(overlay, node)
+
     def _is_current(self, node: Node, inode: Inode) -> bool:
         """Return False if an open file lacks what others have changed before the delegation."""
         file = self.table.files.get(node.id)

@@ -126,7 +126,7 @@ class OverlayFiles(OverlayReads):
         if handle is not None:
             self.table.use(handle, writes=size is not None)
         overlay = self.journal.changeable()
-        inode, caller = self.inode(overlay, found), self.caller(who, found, changes.gid)
+        inode, caller = self.reached(overlay, found), self.caller(who, found, changes.gid)
         overlay.check_changes(caller, inode, changes)
         if size is not None:
             if inode.attr.mode & TYPE != S_IFREG:

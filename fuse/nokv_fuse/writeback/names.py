@@ -57,7 +57,7 @@ class OverlayNames(OverlayContext):
     def _make(self, who: Who, parent: int, name: bytes, mode: int, target: bytes = b"") -> Inode:
         journal = self.journal
         node, overlay, now = self.delegated(parent), journal.changeable(), self.clock.now_ns()
-        directory, nlink = self.inode(overlay, node), 2 if mode & ~PERMISSIONS == S_IFDIR else 1
+        directory, nlink = self.reached(overlay, node), 2 if mode & ~PERMISSIONS == S_IFDIR else 1
         new = Attr(
             *(node.view, journal.next_inode, mode, who.uid, who.gid, nlink, len(target)),
             *(now, now, now, 0, 0),
@@ -76,8 +76,8 @@ class OverlayNames(OverlayContext):
         if source.view != above.view:
             raise NeedsCluster
         overlay, now = self.journal.changeable(), self.clock.now_ns()
-        inode = self.inode(overlay, source)
-        overlay.link(self.caller(who, above), inode, self.inode(overlay, above), name, now)
+        inode = self.reached(overlay, source)
+        overlay.link(self.caller(who, above), inode, self.reached(overlay, above), name, now)
         self.journal.batch.name(now, Link(source.at, above.at, name), inode)
         self.cache.outdated(source)
         self._added(above, name)
@@ -94,7 +94,7 @@ class OverlayNames(OverlayContext):
     def _remove(self, who: Who, parent: int, name: bytes, op: type[Unlink | Rmdir]) -> None:
         journal = self.journal
         node, overlay, now = self.delegated(parent), journal.changeable(), self.clock.now_ns()
-        directory = self.inode(overlay, node)
+        directory = self.reached(overlay, node)
         inode = overlay.removable(self.caller(who, node), directory, name)
         if inode.is_directory != (op is Rmdir):
             raise NeedsCluster
@@ -115,7 +115,7 @@ class OverlayNames(OverlayContext):
         if target.view != source.view:
             raise NeedsCluster
         overlay, now = journal.changeable(), self.clock.now_ns()
-        old, new = (self.inode(overlay, source), name), (self.inode(overlay, target), new_name)
+        old, new = (self.reached(overlay, source), name), (self.reached(overlay, target), new_name)
         inode, replaced = overlay.movable(self.caller(who, source), old, new, flags)
         moved = self.need_current(inode)
         if moved is not None and self.table.is_incomplete(moved):

@@ -452,6 +452,16 @@ async def test_a_name_that_the_kernel_had_before_the_delegation(s: Scene) -> Non
     await fails(errno.ESTALE, s.p.fs.open(ROOT, node, os.O_RDONLY))
 
 
+@scene()
+async def test_a_directory_that_moved_before_the_delegation(s: Scene) -> None:
+    s.p.live.table.cache.used_ns = int(LONG_S * 1e9)
+    await s.other.mkdir("/w/tmp/sub", parents=True)
+    node = await s.p.find("tmp")
+    await s.other.rename("/w/tmp", "/w/final")
+    await fails(errno.ESTALE, s.p.fs.rmdir(ROOT, node, b"sub"))
+    assert await s.other.is_dir("/w/final/sub")
+
+
 @scene(delegates=lambda: True)
 async def test_the_metadata_cache_does_not_fill_the_overlay(s: Scene) -> None:
     """Its listings lack the attributes of directories, and of files with several names."""
