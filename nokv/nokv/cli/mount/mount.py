@@ -72,8 +72,8 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     )
     add_flag(
         parser, "--uncached",
-        "ask the cluster for names and attributes each time, instead of keeping them for a"
-        " second; slower, but git then sees at once what another machine has saved",
+        "ask the cluster for all names, attributes and locks each time; slower, but directories"
+        " and open files then show their new attributes at once",
     )  # fmt: skip
     parser.add_argument(
         "--absent-ttl",
