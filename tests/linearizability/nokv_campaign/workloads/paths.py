@@ -28,7 +28,7 @@ PAUSE_S: Final = 0.2
 
 
 class Paths(Workload):
-    """On a mount, stat shows each closed file, and no call reaches a file by an outdated path."""
+    """On a mount, stat shows each closed file, and a change finds nothing at an outdated path."""
 
     top = TOP
 
