@@ -9,6 +9,7 @@ from tests.machine.limits import small_limits
 from tests.machine.replay import ObservedModel
 from tests.machine.rules import VOLUME, NamespaceMachine
 from tests.machine.world import ROOT, World, internal
+from tests.unit.state.files import stored
 
 from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceeded, Stale
 from nokv.state.store import keys
@@ -374,3 +375,11 @@ def test_closed_files_move_only_if_they_are_writable_and_unchanged(shard: Shard)
     for name in modes.keys() - {b"gone"}:
         (first,) = shard.world.ask(BodyMap(at(name), 0, 4)).chunks
         assert first.chunk.is_inline == (name != b"plain")
+
+
+def test_a_staged_file_is_not_live_in_a_clone_of_its_view(shard: Shard) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    upload = shard.do(c.Mkdir(At(), b"a", 0o777), c.LeaseUploads(1)).value.first
+    staged = At(0, shard.do(c.StageBegin(0, 0o40755)).value.attr.inode)
+    shard.do(c.Publish(staged, b"f", c.PublishMode.CREATE, 0o666, 9, upload, (stored(9),)))
+    shard.do(SnapshotCreate(at(b"a"), "s", b"/a", ttl_ns=10**16), Clone(at(b"a"), At(), b"c"))

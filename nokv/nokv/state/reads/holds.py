@@ -85,6 +85,8 @@ class _Page:
         self._retention = retention
         self._txn, self._source, self._only_packs = txn, txn.present, packs
         self._places = Places(txn.present)
+        self._inherited = Places(txn.present, staged=Place.REMOVED)
+        """A clone does not show the staged trees of its origin."""
         self._ranges: dict[tuple[StoredObject, Use], list[Range]] = defaultdict(list)
         self._chunks: dict[tuple[StoredObject, Use], list[ChunkKey]] = defaultdict(list)
         self._totals: Counter[Use] = Counter()
@@ -195,7 +197,7 @@ class _Page:
         first = bisect_left(heirs, (oldest, 0))
         for version, heir in heirs[first : first + HEIRS_MAX]:
             self.cost += 1
-            if version <= newest and self._places.of_body(heir, *key[1:3]) == Place.LIVE:
+            if version <= newest and self._inherited.of_body(heir, *key[1:3]) == Place.LIVE:
                 chunk = self._decode(self._source.get(Family.CHUNK, keys.chunk(heir, *key[1:])))
                 for obj, ranges in self._held(chunk, holds).items():
                     self._ranges[obj, LIVE] += ranges

@@ -28,10 +28,11 @@ class Place(IntEnum):
 
 
 class Places:
-    """The places of bodies, while no name changes."""
+    """The places of bodies, while no name changes. `staged` is the place of staged trees."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, staged: Place = Place.LIVE) -> None:
         self._source = source
+        self._staged = staged
         self._directories: dict[tuple[int, int], Place] = {}
 
     def of_body(self, view: int, ino: int, body: int) -> Place:
@@ -56,6 +57,8 @@ class Places:
         source, record = self._source, view_of(self._source, view)
         if not (is_kept(source, view) and is_shown_root(source, view, top, record)):
             return Place.REMOVED
+        if top not in (record.root, record.trash):
+            return self._staged
         while top == record.root and record.holder is not None:
             view, directory, _ = record.holder
             record = view_of(source, view)
