@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 27
+STATE_FORMAT: Final = 28
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -248,6 +248,9 @@ OWN_CHANGES_FORMAT: Final = 27
 
 MOUNT_CACHES_FORMAT: Final = 27
 """From this format on, a volume can turn on the caches of its mounts."""
+
+HISTORY_FORMAT: Final = 28
+"""From this format on, a shard can keep its recent states without a snapshot."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
