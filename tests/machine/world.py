@@ -43,7 +43,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.diffs import Diff, History
-from nokv.types.formats import HISTORY_FORMAT
+from nokv.types.formats import RETENTION_FORMAT
 from nokv.types.gc import ForgetPins, ListEndedPins
 from nokv.types.limits import FILE_BYTES_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
@@ -458,7 +458,7 @@ class World:
         """Check that each needed object exists, and that a collector would not get it."""
         comparing.compare_objects(self)
         self._safe_objects(self.ask(r.GetDrops(0, REAP_LIMIT, GRACE_NS)))
-        if self.model.state.format >= HISTORY_FORMAT:
+        if self.model.state.format >= RETENTION_FORMAT:
             needed = frozenset(self.model.state.restored_objects(self.cluster_ns))
             self.earlier[needed] = self.model.version, self.cluster_ns
 

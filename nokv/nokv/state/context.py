@@ -38,8 +38,8 @@ from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import (
     EVENT_DETAILS_FORMAT,
-    HISTORY_FORMAT,
     NET_QUOTA_FORMAT,
+    RETENTION_FORMAT,
     TRASH_SOURCE_FORMAT,
 )
 from nokv.types.limits import CTIME_SKEW_NS_MAX, DEPTH_MAX
@@ -513,7 +513,7 @@ class Context:
         """Delete the pin of a snapshot or clone. Earlier states have it, so a record remains."""
         self.txn.delete_pin(view, version, pin_id)
         self.add_job(JOB_UNPIN, view, version)
-        if self.counters.format >= HISTORY_FORMAT:
+        if self.counters.format >= RETENTION_FORMAT:
             ended = keys.pack2(self.version, self.cluster_ns)
             self.txn.set_row(Family.META, keys.ended_pin(view, version), ended)
 

@@ -201,7 +201,7 @@ LOGGED_TOKEN_FORMAT: Final = 24
 NEWS_FORMAT: Final = 25
 """From this format on, all nodes announce new members and formats to their clients."""
 
-HISTORY_FORMAT: Final = 25
+RETENTION_FORMAT: Final = 25
 """From this format on, the collector retains what earlier moments of continuous backup need."""
 
 MOVE_INLINE_FORMAT: Final = 25

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import HISTORY_FORMAT, since
+from nokv.types.formats import RETENTION_FORMAT, since
 from nokv.types.streams import Retention
 from nokv.types.values import Lenient, Strict
 
@@ -62,7 +62,7 @@ class GetPendingDrops(Strict, frozen=True, tag=53):
     limit: int = 256
     grace_ns: int = 0
     """The collector's grace period (`worker.grace_ms`), which is not part of the state."""
-    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
+    retention: Annotated[Retention, since(RETENTION_FORMAT)] = Retention()
 
 
 class PendingDrop(Lenient, frozen=True):
@@ -113,7 +113,7 @@ class EndedPinsReply(Lenient, frozen=True, tag=138):
 class ForgetPins(Strict, frozen=True, tag=139):
     """Delete the records that `ListEndedPins` has returned; internal. Result: Done."""
 
-    SINCE: ClassVar[int] = HISTORY_FORMAT
+    SINCE: ClassVar[int] = RETENTION_FORMAT
 
     pins: tuple[bytes, ...]
 

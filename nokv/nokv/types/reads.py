@@ -13,7 +13,7 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
-from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, S3_FORMAT, since
+from nokv.types.formats import FOREIGN_FORMAT, RETENTION_FORMAT, S3_FORMAT, since
 from nokv.types.gc import (
     EndedPinsReply,
     GetPendingDrops,
@@ -232,7 +232,7 @@ class GetDrops(Strict, frozen=True, tag=32):
     grace_ns: int
     history: Annotated[bool, since(3)] = False
     """Return only old chunk records with which no object ends. They need no grace period."""
-    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
+    retention: Annotated[Retention, since(RETENTION_FORMAT)] = Retention()
 
 
 class ListSessions(Strict, frozen=True, tag=33):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import HISTORY_FORMAT, REPACK_FORMAT, since
+from nokv.types.formats import REPACK_FORMAT, RETENTION_FORMAT, since
 from nokv.types.streams import Retention
 from nokv.types.values import Lenient, StoredObject, Strict
 
@@ -64,7 +64,7 @@ class ListHolds(Strict, frozen=True, tag=131):
     """List only packs, with what a `Repack` needs."""
     limit: int = 512
     """About how many extents to examine."""
-    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
+    retention: Annotated[Retention, since(RETENTION_FORMAT)] = Retention()
 
 
 class HeldRanges(Lenient, frozen=True):

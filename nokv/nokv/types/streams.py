@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from nokv.types.formats import HISTORY_FORMAT, STREAM_FORMAT
+from nokv.types.formats import RETENTION_FORMAT, STREAM_FORMAT
 from nokv.types.values import Strict
 
 BEHIND_S: Final = 30.0
@@ -31,7 +31,7 @@ class SetStreaming(Strict, frozen=True, tag=115):
 class SetKeep(Strict, frozen=True, tag=136):
     """Set how far continuous backup reaches back, in shard 0. Result: Done."""
 
-    SINCE: ClassVar[int] = HISTORY_FORMAT
+    SINCE: ClassVar[int] = RETENTION_FORMAT
 
     keep_ns: int
     """It reaches back for the grace period if that is longer."""
@@ -43,7 +43,7 @@ class AfterCopy(Strict, frozen=True, tag=137):
     The leader first raises the time of its log to that of the entry, within CLOCKS_APART_NS.
     """
 
-    SINCE: ClassVar[int] = HISTORY_FORMAT
+    SINCE: ClassVar[int] = RETENTION_FORMAT
 
     shard: int
     index: int

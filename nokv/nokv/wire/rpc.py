@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
-from nokv.types.formats import HISTORY_FORMAT, READER_FORMAT, since
+from nokv.types.formats import READER_FORMAT, RETENTION_FORMAT, since
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
@@ -308,7 +308,7 @@ class GetStream(Strict, frozen=True, tag=26):
     """Let the worker ship all acknowledged commands now. The reply does not wait for that."""
     is_local: bool = False
     """Answer from this node's state at once. Otherwise only a confirmed leader answers."""
-    check: Annotated[bool, since(HISTORY_FORMAT)] = False
+    check: Annotated[bool, since(RETENTION_FORMAT)] = False
     """Let the worker check its stream in the bucket now."""
 
 

@@ -36,7 +36,7 @@ from nokv.progress import report_step
 from nokv.state.machine import Incompatible, StateMachine
 from nokv.state.ops.backup import relied_on
 from nokv.state.store.records import Position
-from nokv.types.formats import HISTORY_FORMAT
+from nokv.types.formats import RETENTION_FORMAT
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.streams import NEWEST
 from nokv.types.values import Caller
@@ -168,7 +168,7 @@ class Replay:
             margin_ns = listing.keeps[-1].keep_ns // 10  # the log's time can stand still
             since_ns = listing.retained_since(end.wall_ns + margin_ns)
             with closing(LmdbKV(self._path_of(one.shard))) as kv:
-                is_old = StateMachine(kv).format < HISTORY_FORMAT
+                is_old = StateMachine(kv).format < RETENTION_FORMAT
             if is_old or (one.index < end.last and one.until_ns < since_ns):
                 return Mark()
         versions = {one.shard: one.version for one in self.head.images}

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.errors import NotSupported, Unavailable
-from nokv.types.formats import HISTORY_FORMAT, STREAM_FORMAT
+from nokv.types.formats import RETENTION_FORMAT, STREAM_FORMAT
 from nokv.types.streams import BEHIND_S, AfterCopy, SetKeep, SetStreaming, Switch
 from nokv.wire.codec import expect
 from nokv.wire.rpc import GetStream, StreamStatus
@@ -92,7 +92,7 @@ async def set_switch(core: Core, *, is_on: bool) -> None:
 async def set_keep(core: Core, keep_ns: int) -> None:
     """Set how far a restore can reach back. Needs the admin secret."""
     async for shard in core.shards.every():
-        if not await shard.speaks(HISTORY_FORMAT):
+        if not await shard.speaks(RETENTION_FORMAT):
             raise NotSupported(
                 "this cluster is too old to keep a history", hint="upgrade all nodes"
             )
@@ -125,14 +125,14 @@ async def back_up_copy(core: Core, source: int, target: int) -> None:
     for change in await flush(core, {0, target}):
         for number in {0, source} - {change.shard}:
             shard = await core.shards.core(number)
-            if await shard.speaks(HISTORY_FORMAT):
+            if await shard.speaks(RETENTION_FORMAT):
                 await shard.propose(change, (), core.config.deadline_s, local=True)
 
 
 async def _flush(core: Core, number: int, *, check: bool) -> AfterCopy:
     loop = asyncio.get_running_loop()
     end_s, pause_s = loop.time() + core.config.deadline_s, PAUSE_S
-    check = check and await core.speaks(HISTORY_FORMAT)
+    check = check and await core.speaks(RETENTION_FORMAT)
     status = await stream_status(core, flush=True, check=check)
     index, wall_ns, asked = status.due_index, status.due_wall_ns, status.check_due * check
     while status.switch.number < number or (

@@ -35,7 +35,7 @@ from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectStore
 from nokv.server.config import WorkerConfig
 from nokv.server.datadir import ClusterFile
 from nokv.server.worker.backup_duties import VersionedNode
-from nokv.types.formats import HISTORY_FORMAT
+from nokv.types.formats import RETENTION_FORMAT
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.streams import LogEntry, Retention, Switch, held_for
 from nokv.wire import rpc
@@ -248,7 +248,7 @@ class Shipper:
         if first.switch.number > self._switch.number:
             await self._forget()
             self._switch = first.switch
-        is_kept = self._switch.is_on and state_format >= HISTORY_FORMAT
+        is_kept = self._switch.is_on and state_format >= RETENTION_FORMAT
         self._keep_ns = max(first.keep_ns, self._config.grace_ms * 10**6) if is_kept else 0
 
     async def _forget(self) -> None:
