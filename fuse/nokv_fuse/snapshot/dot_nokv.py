@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client import AsyncClient
-from nokv.client.inner import Options, Snapshots, components, join
+from nokv.client.inner import Options, Snapshots, components, join, stat_below
 from nokv.errors import InvalidArgument, NoAttribute, NotFound, PermissionDenied, ReadOnly
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.values import At, Attr, Caller, FileType
@@ -50,7 +50,8 @@ LIST: Final = OWN | 2
 class SnapshotDirectory(SnapshotTrees):
     """Answers requests for `.nokv` and `.nokv/snapshots`.
 
-    It shows the snapshots of the mounted directory and of directories below it.
+    It shows the snapshots of the mounted directory and of directories below it. Of a snapshot
+    above, it shows only the mounted directory.
 
     Args:
         fs: the client, whose caller must be root.
@@ -118,21 +119,34 @@ class SnapshotDirectory(SnapshotTrees):
             raise NotFound
         try:
             snapshot = await self._seen_by(who).get(name.decode())
-            is_public = await self._is_public(snapshot)
+            shown = await self._shown(who, snapshot)
+            is_public = shown is snapshot and await self._is_public(snapshot)
         except (UnicodeDecodeError, InvalidArgument, PermissionDenied):
             raise NotFound from None
         except FAILURES as error:
             raise io_error(error) from error
-        base = components(self._path)
-        if components(snapshot.path)[: len(base)] != base:
+        if shown is None:
             raise NotFound
         # The kernel would give a remembered name to all users, with the attributes below it.
-        return replace(await self._enter(who, snapshot), valid_s=VALID_S if is_public else 0.0)
+        return replace(await self._enter(who, shown), valid_s=VALID_S if is_public else 0.0)
+
+    async def _shown(self, who: Who, snapshot: SnapshotReply) -> SnapshotReply | None:
+        """Return a snapshot with the view and inode that its name leads to; None: it is hidden."""
+        base = components(self._path)
+        if components(snapshot.path)[: len(base)] == base:
+            return snapshot
+        attr = await stat_below(self._fs.core, self._options(who), snapshot, base)
+        if attr is None or attr.mode >> 12 != FileType.DIRECTORY:
+            return None
+        return replace(snapshot, view=attr.view, inode=attr.inode)
 
     def _seen_by(self, who: Who) -> Snapshots:
         """Return the snapshots that a process may read."""
+        return Snapshots(self._fs.core, self._options(who))
+
+    def _options(self, who: Who) -> Options:
         caller = Caller(who.uid, who.gid, groups(who)[:GROUPS_MAX] if who.uid else ())
-        return Snapshots(self._fs.core, Options(self._wait_s, caller=caller))
+        return Options(self._wait_s, caller=caller)
 
     async def _is_public(self, snapshot: SnapshotReply) -> bool:
         """Return whether a user without any rights of their own may read a snapshot."""
@@ -206,11 +220,13 @@ class SnapshotDirectory(SnapshotTrees):
             names.append((b"snapshots", INO_BIT | LIST))
         else:
             try:
-                found = await self._seen_by(who).list(self._path)
+                found = [await self._shown(who, one) for one in await self._seen_by(who).list()]
             except FAILURES as error:
                 raise io_error(error) from error
             names += [
-                (one.name.encode(), st_ino(one.view, one.inode, one.snapshot)) for one in found
+                (one.name.encode(), st_ino(one.view, one.inode, one.snapshot))
+                for one in found
+                if one
             ]
         handle, self._next_handle = self._next_handle, self._next_handle + 1
         self._listings[handle] = names

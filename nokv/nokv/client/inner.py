@@ -70,7 +70,7 @@ from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.private_copies import Run, RunStatus
-from nokv.client.versions.snapshots import Snapshots
+from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
 
 # Reviews.

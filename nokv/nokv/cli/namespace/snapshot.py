@@ -51,9 +51,10 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
         listing,
         "path",
         READ.but(matches=False, follows=True),
-        "list only those that were made at this path or below it",
+        "list only those that contain this path, or were made below it",
         "?",
     )
+    add_flag(listing, "--above", "with --json, also list those of directories above PATH")
     add_flag(listing, "--json", "print one JSON object per line")
     set_command(listing, with_client(warning_if_partial(_list), only_reads=True))
     renew = add_action(actions, "renew", "extend the leases of snapshots")
@@ -106,7 +107,8 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    rows = await fs.snapshots.list(options.path)
+    # A script that deletes the snapshots of a directory must not get those of its parents.
+    rows = await fs.snapshots.list(options.path, above=options.above or not options.json)
     if options.path and not rows:
         sys.stderr.write(
             f"nokv: no snapshot that you may read is at or below {output.shown(options.path)}\n"

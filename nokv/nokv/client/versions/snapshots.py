@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from nokv.client import reserved
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.calls import find_snapshot, query
+from nokv.client.cluster.calls import ask, find_snapshot, query
 from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -21,6 +21,7 @@ from nokv.client.cluster.shard_routing import LISTING_S, on_shard
 from nokv.client.files.locks import AsyncLock
 from nokv.client.paths import (
     AnyPath,
+    Components,
     components,
     encode_name,
     join,
@@ -32,13 +33,16 @@ from nokv.client.reads import Part
 from nokv.client.versions.retention import warn_if_ordinary
 from nokv.errors import (
     AlreadyExists,
+    CrossesShard,
     InvalidArgument,
     NotADirectory,
     NotEmpty,
     NotFound,
     NotSupported,
     PermissionDenied,
+    Stale,
     Unavailable,
+    VersionNotPinned,
 )
 from nokv.paging import Pages
 from nokv.types.commands import Op
@@ -48,7 +52,7 @@ from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
-from nokv.types.values import At
+from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     HELD,
     Compare,
@@ -217,14 +221,21 @@ class Snapshots(Part):
         """
         return await find_snapshot(self._core, self._options, name)
 
-    async def list(self, path: AnyPath | None = None) -> tuple[SnapshotReply, ...]:
-        """Return all snapshots, or those that were made at `path` or below it, ordered by name."""
+    async def list(
+        self, path: AnyPath | None = None, *, above: bool = False
+    ) -> tuple[SnapshotReply, ...]:
+        """Return all snapshots, or those that were made at `path` or below it, ordered by name.
+
+        With `above`, also return the snapshots of directories above that contain `path`.
+        """
         base = () if path is None else components(plain_path(path))
         rows, shards = [], self._core.shards
         async for core in shards.answering():
             async for page in snapshot_pages(core, self._options):
                 for row in page:
-                    if components(row.path)[: len(base)] == base:
+                    if components(row.path)[: len(base)] == base or (
+                        above and await stat_below(self._core, self._options, row, base)
+                    ):
                         paths = [await shards.path_of(core.shard, one) for one in row.clone_paths]
                         rows.append(replace(row, clone_paths=tuple(paths)))
         return tuple(sorted(rows, key=lambda row: row.name))
@@ -286,6 +297,29 @@ class Snapshots(Part):
         found = await self.get(name)
         inside(components(found.path), router.root)
         return await self._do_in(shard_of(found.version), op)
+
+
+async def stat_below(
+    core: Core, options: Options, snapshot: SnapshotReply, path: Components
+) -> Attr | None:
+    """Return the attributes of a path below a snapshot's directory, without following any link.
+
+    Return None if the snapshot lacks the path, or the caller may not reach it there.
+    """
+    base, attr = components(snapshot.path), None
+    if path[: len(base)] != base:
+        return None
+    options = options._replace(at_version=snapshot.version)
+    for end in range(len(base) + 1, len(path) + 1):
+        if attr is not None and attr.mode >> 12 != FileType.DIRECTORY:
+            return None
+        at = At(snapshot.view, snapshot.inode, path[len(base) : end], follow=False)
+        try:
+            attr = (await ask(core, options, GetAttr(at, snapshot.version), AttrReply)).attr
+        except (NotFound, PermissionDenied, CrossesShard, Stale, VersionNotPinned):
+            return None
+    is_placed = attr is not None and attr.view in await core.shards.placed()
+    return None if is_placed else attr
 
 
 async def differs(core: Core, options: Options, since: str, until: str) -> bool:

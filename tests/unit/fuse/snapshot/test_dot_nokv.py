@@ -120,6 +120,29 @@ def test_snapshots_are_directories() -> None:
     run(test)
 
 
+def test_a_snapshot_above_shows_only_the_mounted_directory() -> None:
+    async def test(
+        client: AsyncClient, _: object, snapshots: SnapshotDirectory, kernel: Kernel
+    ) -> None:
+        await client.snapshots.create("/", "all")
+        await client.rename("/a", "/moved")
+        await client.snapshots.create("/", "absent")
+        await client.symlink("moved", "/a")
+        await client.snapshots.create("/", "link")
+        assert await kernel.read(b".nokv/snapshots/all/d/f") == b"new"
+        handle = (await snapshots.opendir(ROOT, LIST)).handle
+        found = [one.name for one in await snapshots.readdir(handle, 2, plus=False)]
+        assert found == [b"all", b"below", b"top"]
+        for absent in (b"absent", b"link"):
+            with pytest.raises(FileNotFoundError):
+                await kernel.walk(b".nokv/snapshots/" + absent)
+        listed = await client.snapshots.list("/a/d", above=True)
+        assert [one.name for one in listed] == ["all", "below", "top"]
+        assert [one.name for one in await client.snapshots.list("/a/d")] == ["below"]
+
+    run(test)
+
+
 def test_the_snapshots_of_a_closed_directory_are_hidden() -> None:
     async def test(
         client: AsyncClient, _: object, snapshots: SnapshotDirectory, __: object
