@@ -16,6 +16,8 @@ from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
 from nokv.client.readonly import PinnedView, SnapshotView
+from nokv.client.restoring.recent_writes import RecentWrites
+from nokv.client.restoring.results import Restored
 from nokv.client.space.report import Retainer, Space
 from nokv.client.training.checkpoints import Held
 from nokv.client.training.drafts import Draft
@@ -53,6 +55,8 @@ __all__ = [
     "Outcome",
     "PinnedView",
     "Published",
+    "RecentWrites",
+    "Restored",
     "Retainer",
     "SnapshotView",
     "Space",

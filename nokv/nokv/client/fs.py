@@ -67,6 +67,8 @@ from nokv.client.paths import (
 )
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.reads import ReadHandle
+from nokv.client.restoring.recent_writes import OnRecent, report_recent
+from nokv.client.restoring.results import Restored
 from nokv.client.shard_placement import ShardSet
 from nokv.client.space.report import Space, measure_space
 from nokv.client.tokens import Tokens
@@ -1309,17 +1311,28 @@ class AsyncClient(ReadHandle):
         )
         return await merger.merge(self._core, self._options, merge, Directory.of(path), wishes)
 
-    async def rollback(self, path: AnyPath, snapshot: str, *, keep_s: float = LEASE_S) -> str:
+    async def rollback(
+        self,
+        path: AnyPath,
+        snapshot: str,
+        *,
+        keep_s: float = LEASE_S,
+        on_recent: OnRecent | None = None,
+    ) -> str:
         """Restore a directory from its snapshot, in one atomic change for any size.
 
         The replaced state is kept in an automatic snapshot. Files open in it become Stale. The
         directory keeps its quota; directories below it get the quotas of the snapshot.
         If the snapshot is older than `sources.copy`, the call then stores those bytes again.
 
+        The directory becomes a view, so no directory can be renamed into it or out of it. To undo
+        a mistake while other programs work there, use `restore`.
+
         Args:
             path: the directory; not the root.
             snapshot: the name of a snapshot of this directory or of what was at this path.
             keep_s: lease of the automatic snapshot, in seconds.
+            on_recent: called with `RecentWrites` before the change, if there are any.
 
         Returns:
             The name of the automatic snapshot. `rollback(path, name)` undoes this rollback.
@@ -1334,6 +1347,8 @@ class AsyncClient(ReadHandle):
         def roll_back(parent: At, name: bytes) -> Op:
             return Rollback(parent, name, snapshot, plain_path(path), keep_ns)
 
+        if on_recent is not None:
+            await report_recent(self._core, self._options, decode_name(plain_path(path)), on_recent)
         try:
             has_imports = await may_have_imports(self._core)
             undo = await replace_contents(self._core, self._options, path, roll_back)
@@ -1348,6 +1363,41 @@ class AsyncClient(ReadHandle):
             await stored.find(undo, snapshot)
             await stored.keep()
         return undo
+
+    async def restore(
+        self,
+        path: AnyPath,
+        at: str,
+        *,
+        only_missing: bool = False,
+        on_recent: OnRecent | None = None,
+        on_outcome: OnOutcome | None = None,
+    ) -> Restored:
+        """Bring a file or directory back to an earlier state, like `nokv rollback --copy`.
+
+        It changes only the names that differ, each one atomically, and copies no data. Replaced and
+        removed names go to the trash. After an interruption, call it again.
+
+        Args:
+            path: the file or directory, which may have been removed; not the root.
+            at: a snapshot that contains it.
+            only_missing: add the missing names, and leave all others as they are.
+            on_recent: called with the `RecentWrites` that will go to the trash, if there are any.
+            on_outcome: called for each name that was changed or has failed. A name that the caller
+                may not read in the past fails, and remains. Without `on_outcome`, the first
+                failure is raised at the end.
+
+        Raises:
+            NotFound: the path did not exist then; nothing was changed.
+            QuotaExceeded: the result would not fit; nothing was changed.
+        """
+        from nokv.client.restoring.restore import restore
+
+        target, past = decode_name(plain_path(path)), self.at(at)
+        with reporting(on_outcome) as report:
+            return await restore(
+                self, self._options, target, past, report, on_recent, only_missing=only_missing
+            )
 
     # ------------------------------------------------------------ the past
 

@@ -56,6 +56,7 @@ CHANGES: Final = (
     "removexattr",
     "rename",
     "replace",
+    "restore",
     "revert",
     "rmdir",
     "rollback",

@@ -802,6 +802,7 @@ class Client(SyncReadHandle[AsyncClient]):
     backups = _sync(AsyncClient.backups)
     undo_merge = _sync(AsyncClient.undo_merge)
     rollback = _sync(AsyncClient.rollback)
+    restore = _sync(AsyncClient.restore)
     copy = _sync(AsyncClient.copy)
     copy_range = _sync(AsyncClient.copy_range)
     quota = _sync(AsyncClient.quota)

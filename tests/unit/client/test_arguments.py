@@ -149,6 +149,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(AsyncClient, "undo_merge", {"path": "/d", "merge": 1})
     yield Call(AsyncClient, "log", {"path": "/d"})
     yield Call(AsyncClient, "lineage", path)
+    yield Call(AsyncClient, "restore", {"path": "/w", "at": "of-w"})
     yield Call(AsyncClient, "rollback", {"path": "/w", "snapshot": "of-w"})
     yield Call(AsyncClient, "diff", {"left": "of-w"})
     yield Call(AsyncClient, "at", {"snapshot": "of-w"})

@@ -20,6 +20,7 @@ from nokv.errors import (
 )
 
 if TYPE_CHECKING:
+    from nokv.client import RecentWrites
     from nokv.client.fs import AsyncClient
     from nokv.types.values import Attr
 
@@ -37,13 +38,13 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
         "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
         help="how long to keep the replaced state, as an automatic snapshot (default: 7d)",
     )  # fmt: skip
-    how = parser.add_mutually_exclusive_group()
     add_flag(
-        how, "--copy",
-        "restore a removed path or a part of the snapshot, file by file; what is there now"
-        " goes to the trash",
+        parser, "--copy",
+        "change only the files that differ, so that other programs continue; also for a removed"
+        " path or a part of the snapshot. Replaced and newer files go to the trash",
     )  # fmt: skip
-    add_flag(how, "--json", "print one JSON object")
+    add_flag(parser, "--json", "print one JSON object")
+    add_flag(parser, "--missing", "like --copy, but only add what is missing")
     set_command(parser, _run_rollback)
 
 
@@ -51,35 +52,42 @@ def _run_rollback(options: argparse.Namespace) -> int:
     if "/" in options.snapshot:
         message = f"{options.snapshot} is a path, not the name of a snapshot"
         raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
+    options.copy |= options.missing
     if options.copy:  # a pattern would match the present names, and miss the removed ones
         options.path = CHANGE.but(follows=True, matches=False)(options.path)
     return with_client(explaining_links(_rollback))(options)
 
 
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.shell.snapshots import restore_part
     from nokv.client.trees.walk import look_up
+    from nokv.client.versions.clones_workspaces import view_at
 
     keep_s = options.keep / 1e9
     if not options.path.strip("/"):
         copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
         raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
     if options.copy:
-        await restore_part(fs, options.path, options.snapshot, failures := Failures())
-        if not (code := failures.finish()):
-            print(f"{output.shown(options.path)} is restored from snapshot {options.snapshot}")
-            listing = output.command(options, "trash", "list")
-            print(f"anything that was there is in the trash: {listing}")
-        return code
+        return await _restore(fs, options)
+    recent: list[RecentWrites] = []
     before = await look_up(fs, options.path)
+    is_ordinary = before is not None and await view_at(fs.core, fs.core.options, before) is None
     try:
         async with mount_paths.awaiting_change(options.path) as is_shown:
-            undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
+            undo = await fs.rollback(
+                options.path, options.snapshot, keep_s=keep_s, on_recent=recent.append
+            )
     except (NotADirectory, InvalidArgument, NotFound) as error:
         with suppress(NokvError):
             error.hint = await _other_way(fs, options) or error.hint
         raise
     after = await look_up(fs, options.path)
+    for writes in recent:
+        _warn(
+            writes, f"programs that have them open now fail; their contents are in snapshot {undo}"
+        )
+    if is_ordinary:
+        text = f"{options.path} now has a border: mv copies across it, and rename and ln fail"
+        output.note(text, "a rollback with --copy makes no border")
     if before and after and _rights(before) != _rights(after):
         text = f"it has its rights of that time again: {_rights(after)}, was {_rights(before)}"
         is_lost = fs.core.caller.uid not in {0, after.uid}
@@ -97,13 +105,44 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
+async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
+    with output.status():
+        done = await fs.restore(
+            options.path,
+            options.snapshot,
+            only_missing=options.missing,
+            on_recent=lambda writes: _warn(writes, "they go to the trash; restart their programs"),
+            on_outcome=(failures := Failures()),
+        )
+    code = failures.finish()
+    if options.json:
+        fields = {"snapshot": options.snapshot} | done._asdict()
+        output.line(output.named("path", options.path) | fields)
+        return code
+    counts = ", ".join(f"{n:,} {kind}" for kind, n in done._asdict().items() if n)
+    state = f"{'partly ' if code else ''}restored from snapshot {options.snapshot}"
+    print(f"{output.shown(options.path)} is {state}: {counts or 'nothing was changed'}")
+    if done.replaced or done.removed:
+        listing = output.command(options, "trash", "list", options.path)
+        print(f"replaced and removed files are in the trash: {listing}")
+    return code
+
+
+def _warn(writes: RecentWrites, hint: str) -> None:
+    names = ", ".join(map(output.shown, writes.paths)) + ", ..." * (
+        writes.files > len(writes.paths)
+    )
+    files = output.plural(writes.files, "file was", "files were")
+    output.warn(f"{files} written in the last minutes: {names}", hint)
+
+
 def _rights(attr: Attr) -> str:
     return f"mode {attr.mode & 0o7777:o} of {attr.uid}:{attr.gid}"
 
 
 async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
     """Return how to restore what a rollback refuses: a part of the snapshot, or a removed path."""
-    from nokv.client.shell.snapshots import path_in
+    from nokv.client.restoring.restore import path_in
 
     path, snapshot, past = options.path.rstrip("/"), options.snapshot, fs.at(options.snapshot)
     shown = await past.info()

@@ -321,9 +321,9 @@ class Comparison(Part):
     async def _pairs(
         self, one: _Side, two: _Side
     ) -> AsyncIterator[tuple[bytes, Attr | None, Attr | None]]:
-        """Yield the names of two directories as `_merged` does; nothing if one is closed."""
+        """Yield the names of two directories as `merge_listings` does; nothing if one is closed."""
         with suppress(PermissionDenied):
-            async for pair in _merged(self._entries(one), self._entries(two)):
+            async for pair in merge_listings(self._entries(one), self._entries(two)):
                 yield pair
 
     async def _counted(self, side: _Side, attr: Attr, other: Attr | None) -> Seen:
@@ -465,7 +465,7 @@ def _is_directory(row: DiffRow) -> bool:
     return seen is not None and seen.file_type == FileType.DIRECTORY
 
 
-async def _merged(
+async def merge_listings(
     left: AsyncIterator[tuple[bytes, Attr]], right: AsyncIterator[tuple[bytes, Attr]]
 ) -> AsyncIterator[tuple[bytes, Attr | None, Attr | None]]:
     """Merge two sorted listings. Yield each name with its attributes on both sides, or None."""

@@ -64,7 +64,7 @@ def test_the_hint_for_a_removed_directory_restores_it(nokv) -> None:
 def test_a_rollback_reports_rights_that_it_changes(nokv) -> None:
     nokv("mkdir", "-m", "755", "/reopened")
     nokv("snapshot", "create", "/reopened", "--name", "reopened")
-    assert nokv("rollback", "/reopened", "reopened").err == ""
+    assert "755" not in nokv("rollback", "/reopened", "reopened").err
     nokv("chmod", "700", "/reopened")
     assert "755" in nokv("rollback", "/reopened", "reopened").err
 
@@ -112,4 +112,16 @@ def test_a_copy_from_a_snapshot_moves_the_present_contents_to_the_trash(nokv, re
     assert nokv("rollback", "--copy", "/copied/d/old", "copied").code == 0
     assert (nokv("ls", "/copied").out, nokv("ls", "/copied/d").out) == ("d\nlater\n", "old\n")
     trashed = [one["path"] for one in nokv("trash", "list", "--json", "/copied").json()]
-    assert trashed == ["/copied/d/.new", "/copied/d/old"]
+    assert trashed == ["/copied/d/.new"]
+
+
+def test_a_rollback_warns_of_the_recent_files_that_it_affects(nokv) -> None:
+    nokv("put", "--parents", __file__, "/busy/job/same")
+    nokv("snapshot", "create", "/busy", "--name", "busy")
+    nokv("put", "--parents", __file__, "/busy/job/new/log")
+    assert nokv("rollback", "--missing", "/busy", "busy")[::2] == (0, "")
+    done = nokv("rollback", "--copy", "--json", "/busy", "busy")
+    assert done.json()[0]["removed"] == 1
+    assert ("/busy/job/new/log" in done.err, "same" in done.err) == (True, False)
+    done = nokv("rollback", "/busy", "busy")
+    assert (done.code, "/busy/job/same" in done.err, "--copy" in done.err) == (0, True, True)

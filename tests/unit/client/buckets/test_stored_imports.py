@@ -11,7 +11,6 @@ from tests.unit.client.files.test_packs import UNCACHED
 from tests.unit.client.loopback import cluster
 from tests.unit.server.net.test_token_auth import in_loop
 
-from nokv.client.shell.snapshots import restore_part
 from nokv.errors import PredicateFailed
 from nokv.state.reads import find_imported
 from nokv.types.views import Flatten
@@ -66,7 +65,8 @@ async def merge(fs, _, copy):
 
 
 async def part(fs, *_):
-    await restore_part(fs, "/a/x/d", "old", lambda _: None)
+    await fs.rename("/a/x/d/large", "/a/x/d/moved")
+    await fs.restore("/a/x/d", "old")
 
 
 async def revert(fs, top, _):
