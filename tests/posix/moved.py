@@ -3,7 +3,7 @@
 Arguments: a directory in a mount, its path in the volume, and the uid that makes the calls.
 """
 
-# ruff: noqa: PTH101, PTH102, PTH103, PTH104, PTH106, PTH108, PTH116, PTH208, PTH211
+# ruff: noqa: PTH101, PTH102, PTH103, PTH104, PTH106, PTH108, PTH115, PTH116, PTH208, PTH211
 import os
 import sys
 import threading
@@ -53,20 +53,23 @@ class Site:
 
     def __init__(self):
         number = next(NUMBERS)
-        self.there, self.d = f"{THERE}/{number}", f"{HERE}/{number}/tmp/d"
+        self.there, self.here = f"{THERE}/{number}", f"{HERE}/{number}"
+        self.d = f"{self.here}/tmp/d"
         fill(f"{self.there}/tmp", b"old")
         fill(f"{self.there}/new", b"longer")
         fs.write_bytes(f"{self.there}/other", b"")
         for name in os.listdir(self.d) * 3:
             os.lstat(f"{self.d}/{name}")
-        os.stat(f"{HERE}/{number}/new")
+        os.stat(f"{self.here}/new")
         for name in "tmp", "new":
             fs.mkdir(f"{self.there}/{name}/d/unseen")
 
     def move(self, *, replaces=False):
-        fs.rename(f"{self.there}/tmp", f"{self.there}/final")
-        if replaces:
-            fs.rename(f"{self.there}/new", f"{self.there}/tmp")
+        """Return once the move is visible. Its answer would wait until the names have expired."""
+        for old, new in [("tmp", "final"), ("new", "tmp")][: 1 + replaces]:
+            answer = movers.submit(fs.rename, f"{self.there}/{old}", f"{self.there}/{new}")
+            while not fs.exists(f"{self.there}/{new}"):
+                assert not (answer.done() and answer.exception())
 
     def state(self, name):
         path = f"{self.there}/{name}/d"
@@ -112,9 +115,30 @@ def wrong_paths():
 def removed():
     site = Site()
     fs.remove_tree(f"{site.there}/tmp")
-    with suppress(FileNotFoundError):  # `stat` of a directory may still succeed
-        os.makedirs(f"{site.d}/sub", exist_ok=True)
-        assert fs.exists(f"{site.there}/tmp/d/sub")
+    os.makedirs(f"{site.d}/sub", exist_ok=True)
+    for _ in range(3):
+        os.stat(f"{site.d}/sub")
+    fs.rmdir(f"{site.there}/tmp/d/sub")
+    fs.write_bytes(f"{site.there}/tmp/d/sub", b"")
+    os.close(os.open(f"{site.d}/sub", os.O_WRONLY))
+
+
+def entering():
+    site = Site()
+    fs.rename(f"{site.there}/tmp", f"{site.there}/final")
+    assert is_absent(os.chdir, site.d)
+    site = Site()
+    os.rename(site.d, own := f"{site.here}/new/own")
+    fs.rename(f"{site.there}/new/own", f"{site.there}/final")
+    assert is_absent(os.chdir, own)
+
+
+def leaving():
+    with chdir((site := Site()).d):
+        fs.rename(f"{site.there}/tmp/d", f"{site.there}/final")
+        os.stat("x")
+        assert os.readlink("/proc/self/cwd") == f"{site.here}/final"
+        os.unlink("../other")
 
 
 def descriptors():
@@ -148,10 +172,14 @@ def working_directories():
         assert os.fstat(os.open("x", os.O_PATH)).st_size == os.stat("x").st_size == 3
 
 
-with nokv.connect_sync() as root, nokv.connect_sync(caller=Caller(UID, UID)) as fs:
+with (
+    nokv.connect_sync() as root,
+    nokv.connect_sync(caller=Caller(UID, UID)) as fs,
+    ThreadPoolExecutor(32) as movers,
+):
     root.mkdir(THERE)
     root.chown(THERE, UID, UID)
     fill(f"{THERE}/imports", b"")
     os.seteuid(UID)
-    for case in stat, wrong_paths, removed, descriptors, working_directories:
+    for case in stat, wrong_paths, removed, entering, leaving, descriptors, working_directories:
         case()

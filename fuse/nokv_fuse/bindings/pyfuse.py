@@ -12,6 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -29,7 +30,7 @@ from nokv_fuse.bindings.direct import KILLED_POLL_S, OWN_XATTRS, errno_of, own_x
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel.callers import is_killed, squashed
-from nokv_fuse.kernel.notifications import Notifications
+from nokv_fuse.kernel.notifications import Notifications, look_up
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import Header, Opcode, blocks
 from nokv_fuse.metadata.nodes import Name, Node, st_ino
@@ -140,7 +141,11 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         )
         self._ends = Notifier[tuple[int, int, bytes]](self._drop_end)
         self.notifications: Final = Notifications(
-            self.invalidate, self.drop_end, self.forget_attributes, self.forget_files
+            self.invalidate,
+            self.drop_end,
+            self.forget_attributes,
+            self.forget_files,
+            look_up=partial(look_up, directory),
         )
         """Only locks need `forget_names`, and the kernel decides about them alone."""
 

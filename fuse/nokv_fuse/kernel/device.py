@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,7 +20,7 @@ from nokv import mounts
 from nokv.errors import ConfigError
 from nokv.objects.interface import Data
 from nokv_fuse.kernel import protocol
-from nokv_fuse.kernel.notifications import Notifications
+from nokv_fuse.kernel.notifications import Notifications, look_up
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import InitFlag, Opcode
 from nokv_fuse.metadata.nodes import Name, Node
@@ -157,6 +158,7 @@ class Device:
             self.forget_attributes,
             self.forget_files,
             self.forget_names,
+            partial(look_up, directory),
         )
         self._copying = ThreadPoolExecutor(2, "reply")
         if shared and not mounts.is_shared():

@@ -27,6 +27,8 @@ class Attributes(Context):
         if handle is None:
             await self._check_lookup(who, found)
         entry = await self._attributes(who, node)
+        if found.is_directory:
+            await self.moves.check_parent(found, entry.attr)
         return replace(entry, valid_s=0.0) if self.moves.above(found) else entry
 
     async def _check_lookup(self, who: Who, node: Node) -> None:

@@ -27,6 +27,7 @@ from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.metadata.directory_cache import DirectoryCache
 from nokv_fuse.metadata.listing import Listing
 from nokv_fuse.metadata.lookup import Lookups
+from nokv_fuse.metadata.new_paths import NewPaths
 from nokv_fuse.metadata.nodes import UNRECORDED, Nodes, Touch
 from nokv_fuse.values import FOREVER_S
 
@@ -94,7 +95,8 @@ class Context:
         self.kernel = kernel or Notifications()
         self.table = table = OpenFiles(Shared(requests, memory, nodes, self.kernel), cache)
         self.tree = tree = Tree(requests, nodes, cache, top, cover)
-        self.lookups = Lookups(requests, nodes, cache, table.files)
+        new_paths = NewPaths(requests, nodes, self.kernel.look_up)
+        self.lookups = Lookups(requests, nodes, cache, table.files, new_paths)
         self.moves = self.lookups.moves
         self.reservations = Reservations(table)
         self.removals = Removals(table)

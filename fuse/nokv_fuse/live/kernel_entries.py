@@ -8,15 +8,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.types.delegations import NAME_LEASE_S
 from nokv.types.values import Attr, FileType
 from nokv_fuse.files.contents import with_ctime
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.metadata.cache import Cache, Found
-from nokv_fuse.metadata.nodes import Node, Nodes, st_ino
+from nokv_fuse.metadata.lookup import leases_names
+from nokv_fuse.metadata.nodes import DIRECTORY, Node, Nodes, st_ino
 from nokv_fuse.values import FOREVER_S, Entry, stored_bytes
 
-_ON_PATHS: Final = frozenset({int(FileType.DIRECTORY), int(FileType.SYMLINK)})
+_SYMLINK: Final = int(FileType.SYMLINK)
 
 
 @dataclass
@@ -50,7 +52,11 @@ class Entries:
             is_new = attr.version > max(node.version, file.contents.attr.version if file else 0)
             if is_new or sent_ns < node.given_ns < node.mixed_until_ns:
                 self.table.shared.kernel.forget_attributes(node.id)
-        return self.named(attr, parent, name, found.hole_bytes)
+        entry = self.named(attr, parent, name, found.hole_bytes)
+        if found.is_leased and attr.mode >> 12 == DIRECTORY and entry.name_s is not None:
+            left_s = NAME_LEASE_S - (time.monotonic_ns() - sent_ns) / 1e9
+            return replace(entry, name_s=max(0.0, left_s))
+        return entry
 
     def listed(
         self, attr: Attr, parent: int, name: bytes, hole_bytes: int, valid_s: float, now_ns: int
@@ -140,8 +146,15 @@ class Entries:
         return Entry(node.id, ino, self._owned(attr), valid_s, self._name_s(attr), stored)
 
     def _name_s(self, attr: Attr) -> float | None:
-        """Give a file's name no lifetime, so that each call with its path sends LOOKUP."""
-        return None if attr.mode >> 12 in _ON_PATHS or self.cache.valid_s == FOREVER_S else 0.0
+        """Give a name no lifetime, so that the next call with its path sends LOOKUP."""
+        kind, shared = attr.mode >> 12, self.table.shared
+        if kind == DIRECTORY:
+            return (
+                0.0
+                if shared.journal is None and leases_names(shared.requests, self.cache)
+                else None
+            )
+        return None if kind == _SYMLINK or self.cache.valid_s == FOREVER_S else 0.0
 
     def _owned(self, attr: Attr) -> Attr:
         return attr if self.owner is None else replace(attr, uid=self.owner[0], gid=self.owner[1])

@@ -73,7 +73,7 @@ class Names(Attributes):
         reply = await self.requests.attributes(At(path=self.tree.cover.copy))
         entry = self.entries.named(reply.attr, parent, name)
         self.nodes.get(entry.node).is_top = True
-        return entry
+        return replace(entry, name_s=None)
 
     def known_absent_s(self, parent: int, name: bytes) -> float:
         """Return how long a name counts as absent without `lookup`; 0: it may exist."""

@@ -72,6 +72,8 @@ class Found(Struct, frozen=True):
     """Which of R_OK, W_OK and X_OK the caller has; None: unknown."""
     is_reserved: bool = False
     """Whether the lookup has opened the file, which took over the body."""
+    is_leased: bool = False
+    """As in `AttrReply`."""
 
 
 class Scan(Struct):

@@ -17,6 +17,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+from msgspec.structs import replace
+
 from nokv.client.inner import (
     BodyView,
     Core,
@@ -31,7 +33,7 @@ from nokv.client.inner import (
 from nokv.errors import NokvError, NotFound
 from nokv.types.commands import Op, Predicate
 from nokv.types.delegations import LEASE_S, Delegate, DelegationReply, GetDelegation, Own
-from nokv.types.formats import DELEGATIONS_FORMAT, OWN_CHANGES_FORMAT
+from nokv.types.formats import DELEGATIONS_FORMAT, NAME_LEASES_FORMAT, OWN_CHANGES_FORMAT
 from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -308,7 +310,14 @@ class DelegatedRequests(Requests):
         return view and open_known(self.core, self.options, view)
 
     async def look_up(
-        self, directory: At, name: bytes, path: At | None, caller: Caller, *, with_map: bool = True
+        self,
+        directory: At,
+        name: bytes,
+        path: At | None,
+        caller: Caller,
+        *,
+        with_map: bool = True,
+        lease: bool = False,
     ) -> tuple[AttrReply, OpenBody | None]:
         """Look up a name in a directory that was found at `path`."""
         grant = await self._usable(directory, caller, os.X_OK)
@@ -316,6 +325,9 @@ class DelegatedRequests(Requests):
             grant = None
         if grant is not None and (known := self._named(grant, name)) is not None:
             attr, access = known.attr, access_of(known.attr, caller)
+            if attr.mode >> 12 == DIRECTORY and self.core.router.format >= NAME_LEASES_FORMAT:
+                is_leased = self.delegations.lease_name(grant.at, name, boot_ns())
+                known = replace(known, is_leased=is_leased)
             if not with_map or attr.mode >> 12 != _REGULAR:
                 self.hits += 1
                 return known, None
@@ -324,7 +336,9 @@ class DelegatedRequests(Requests):
                 return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
         sent = self._held.tick
         try:
-            reply, body = await super().look_up(directory, name, path, caller, with_map=with_map)
+            reply, body = await super().look_up(
+                directory, name, path, caller, with_map=with_map, lease=lease
+            )
         except NotFound:
             if grant is not None:
                 self._held.keep_entry(grant, name, None, sent)

@@ -11,11 +11,21 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.types.delegations import LEASE_S, QUIET_S, DelegationReply
+from nokv.types.delegations import (
+    LEASE_S,
+    NAME_LATE_S,
+    NAME_LEASE_S,
+    QUIET_S,
+    REPORTED_NAMES_MAX,
+    DelegationReply,
+    Name,
+)
 from nokv.types.values import At, Attr
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
 LEASE_NS: Final = int(LEASE_S * 1e9)
+NAME_LEASE_NS: Final = int(NAME_LEASE_S * 1e9)
+LATE_NS: Final = int(NAME_LATE_S * 1e9)
 QUIET_NS: Final = int(QUIET_S * 1e9)
 
 IDLE_NS: Final = 10_000_000_000
@@ -68,6 +78,10 @@ class Delegations:
         """Of directories without a grant: the number of reads, and their sum for `Grant.missed`."""
         self._quiet: dict[At, int] = {}
         """Directories that are being changed, and until when the mount does not ask for them."""
+        self._names: dict[Name, int] = {}
+        """The names that the kernel has got from memory, in the order of their ends."""
+        self._was_recalled = False
+        """Whether the next poll acknowledges a recall."""
         self._lease_until_ns = 0
         self._used_ns = 0
         self._polls = 0
@@ -103,6 +117,20 @@ class Delegations:
         """Note a use, and return whether memory may answer now."""
         self._used_ns = now_ns
         return now_ns < self._lease_until_ns
+
+    def lease_name(self, directory: At, name: bytes, now_ns: int) -> bool:
+        """Return whether the kernel may keep a name. After a recall, `poll` reports it."""
+        self._end_names(now_ns)
+        key, until_ns = (directory.view, directory.inode, name), now_ns + NAME_LEASE_NS
+        if until_ns + LATE_NS > self._lease_until_ns or len(self._names) >= REPORTED_NAMES_MAX:
+            return False
+        self._names.pop(key, None)
+        self._names[key] = until_ns
+        return True
+
+    def _end_names(self, now_ns: int) -> None:
+        while self._names and self._names[oldest := next(iter(self._names))] + LATE_NS <= now_ns:
+            del self._names[oldest]
 
     # ------------------------------------------------------------ asking
 
@@ -168,11 +196,14 @@ class Delegations:
             self._lease_until_ns = 0
             return PollRecalls(self.holder, self._polls, self.cursor, is_last=True)
         waits = self._lease_until_ns - now_ns > LEASE_NS // 2
-        return PollRecalls(self.holder, self._polls, self.cursor, waits)
+        self._end_names(now_ns)
+        names = tuple(self._names) if self._was_recalled else ()
+        return PollRecalls(self.holder, self._polls, self.cursor, waits, names=names)
 
     def polled(self, reply: RecallsReply, sent_ns: int) -> list[At]:
         """Drop what was recalled, and renew the lease. Return the dropped directories."""
         named = reply.directories
+        self._was_recalled = named != ()
         recalled = list(self._grants) if named is None else [At(*place) for place in named]
         dropped = [at for at in recalled if self.end(at)]
         self.cursor, self._lease_until_ns = reply.version, sent_ns + LEASE_NS

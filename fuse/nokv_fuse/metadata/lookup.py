@@ -24,7 +24,7 @@ from typing import Final
 
 from nokv.client.inner import OpenBody, expect
 from nokv.errors import InvalidArgument, IsADirectory, NotFound, PermissionDenied, Stale
-from nokv.types.formats import MAPS_FORMAT
+from nokv.types.formats import MAPS_FORMAT, NAME_LEASES_FORMAT
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import AttrReply, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Caller, FileType
@@ -32,8 +32,9 @@ from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
 from nokv_fuse.metadata.cache import IN_ORDER, THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
 from nokv_fuse.metadata.moves import Moves
+from nokv_fuse.metadata.new_paths import NewPaths
 from nokv_fuse.metadata.nodes import Name, Node, Nodes
-from nokv_fuse.values import SENT_NS, Who, access_of
+from nokv_fuse.values import FOREVER_S, SENT_NS, Who, access_of
 
 OPEN_S: Final = 0.05
 """How soon OPEN follows the LOOKUP of the same open(2). An O_PATH descriptor is opened through
@@ -47,7 +48,12 @@ class Lookups:
     """Resolves names, and revalidates them before an open."""
 
     def __init__(
-        self, requests: Requests, nodes: Nodes, cache: Cache, open_files: Container[int]
+        self,
+        requests: Requests,
+        nodes: Nodes,
+        cache: Cache,
+        open_files: Container[int],
+        new_paths: NewPaths,
     ) -> None:
         self._open_files = open_files
         self._requests = requests
@@ -60,7 +66,7 @@ class Lookups:
         self._repeats: dict[int, float] = {}
         """The same, but also after ESTALE from LOOKUP, GETATTR and GETXATTR. Such a call may not be
         an open, so the thread's next OPEN still checks its names."""
-        self.moves: Final = Moves(requests, nodes, cache, self.expect_repeat)
+        self.moves: Final = Moves(requests, nodes, cache, new_paths, self.expect_repeat)
         self.doubted: Final[dict[int, Node]] = {}
         """For each thread, the result of its last lookup if a wrong path may have led to it."""
 
@@ -102,7 +108,7 @@ class Lookups:
                     reply.hole_bytes if body.attr == attr else body.size - body.stored_bytes
                 )
                 return Found(body.attr, hole_bytes, body, access_of(body.attr, caller))
-        return Found(attr, reply.hole_bytes)
+        return Found(attr, reply.hole_bytes, is_leased=reply.is_leased)
 
     async def _ask(
         self, who: Who, caller: Caller, directory: Node, name: bytes
@@ -116,8 +122,12 @@ class Lookups:
         self._cache.drop_page(who)
         if requests.core.router.format < MAPS_FORMAT:
             await self.moves.find(directory)
+        known = self._nodes.named(directory.id, name)
+        lease = known is not None and known.is_directory and leases_names(requests, self._cache)
         try:
-            reply, body = await requests.look_up(directory.at, name, path, caller, with_map=opens)
+            reply, body = await requests.look_up(
+                directory.at, name, path, caller, with_map=opens, lease=lease
+            )
         except Stale:
             if path is None:
                 raise
@@ -390,6 +400,11 @@ class Lookups:
         """Return whether a thread repeats a call that got ESTALE, and forget it."""
         self._repeats.pop(thread, None)
         return time.monotonic() < self._retries.pop(thread, 0.0)
+
+
+def leases_names(requests: Requests, cache: Cache) -> bool:
+    """Return whether the kernel may keep the name of a directory only under a lease."""
+    return 0 < cache.valid_s < FOREVER_S and requests.core.router.format >= NAME_LEASES_FORMAT
 
 
 def _before(name: bytes) -> bytes:

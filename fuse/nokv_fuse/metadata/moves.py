@@ -1,11 +1,11 @@
 """Keeps system calls out of a directory that another machine has moved away from their path.
 
-The kernel uses the name of a directory for a second without asking. A request names only the inode,
+The kernel uses the name of a directory for a moment without asking. A request names only the inode,
 so it may come from a wrong path, or rightly from a working directory or a descriptor. ESTALE
 separates the two: the kernel walks the path again and asks for each name, but only once in a call.
 
 So each thread gets one ESTALE for each move. If it returns to the directory, it works there. It
-then waits until the wrong name has expired, so that its later calls cannot use that name.
+then waits until the kernel has dropped the wrong name, so that its later calls cannot use that.
 """
 
 from __future__ import annotations
@@ -14,20 +14,19 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from nokv.errors import CrossesShard, PredicateFailed, Stale
 from nokv.types.commands import LeadsTo, Predicate
+from nokv.types.delegations import NAME_LATE_S
 from nokv.types.formats import LEADS_TO_FORMAT
 from nokv.types.results import Result
-from nokv.types.values import At
+from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.metadata.cache import Cache
+from nokv_fuse.metadata.new_paths import NewPaths
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import SENT_NS
-
-LATE_S: Final = 0.05
-"""How long after a reply the kernel may begin to count the lifetime of its name."""
 
 
 class _Move(NamedTuple):
@@ -46,11 +45,17 @@ class Moves:
     """
 
     def __init__(
-        self, requests: Requests, nodes: Nodes, cache: Cache, on_stale: Callable[[int], None]
+        self,
+        requests: Requests,
+        nodes: Nodes,
+        cache: Cache,
+        new_paths: NewPaths,
+        on_stale: Callable[[int], None],
     ) -> None:
         self._requests = requests
         self._nodes = nodes
         self._cache = cache
+        self._new_paths = new_paths
         self._on_stale = on_stale
         self._moves: dict[Node, _Move] = {}
         """Oldest first."""
@@ -74,6 +79,8 @@ class Moves:
             node.is_displaced = True
             self._moves.pop(node, None)
             self._moves[node] = _Move(time.monotonic_ns(), set(), set())
+            if node.is_directory:
+                self._new_paths.follow(node)
 
     def path(self, node: Node) -> At | None:
         """Return the path for a read that checks it; None if there is nothing to check."""
@@ -89,6 +96,14 @@ class Moves:
                 at = At(above.view, above.inode, (name,), follow=False)
                 if not await self._requests.find(at, one.at) and one.name == (above.id, name):
                     self._note(one)
+
+    async def check_parent(self, node: Node, attr: Attr) -> None:
+        """Notice a move by a directory's attributes, which the kernel needs before it uses `..`."""
+        name = node.name or node.former
+        parent = name and self._nodes.known(name[0])
+        if parent and (parent.view, parent.inode) != (attr.view, attr.parent):
+            await self.find(node)
+        await self._new_paths.wait([node])
 
     def above(self, *nodes: Node) -> list[Node]:
         """Return these nodes and their ancestors, if a running call may have used a wrong name."""
@@ -118,8 +133,9 @@ class Moves:
     async def outwait(self, thread: int, *nodes: Node) -> None:
         """Wait until the kernel has dropped the wrong names for which a thread is trusted."""
         for one in [one for one in self.above(*nodes) if thread in self._moves[one].threads]:
+            await self._new_paths.wait([one])
             if one.is_directory and one.is_displaced:
-                end_s = one.named_ns / 1e9 + self._cache.valid_s + LATE_S
+                end_s = one.named_ns / 1e9 + self._cache.valid_s + NAME_LATE_S
                 await asyncio.sleep(end_s - time.monotonic())
 
     async def check(self, thread: int, *nodes: Node, whole: bool = False) -> None:

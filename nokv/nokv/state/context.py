@@ -8,7 +8,7 @@ from operator import itemgetter
 from msgspec import structs
 
 from nokv.errors import NameTooLong, Stale
-from nokv.state.effects import Effect
+from nokv.state.effects import DirectoryLeft, Effect
 from nokv.state.store import exclusive_bytes as kept
 from nokv.state.store import flag_index, keys
 from nokv.state.store.branches import PRESENT
@@ -82,6 +82,11 @@ JOB_LOG = 7
 
 Chains = dict[tuple[int, ...], int]
 """The ancestor lists that the events of an entry refer to, with their numbers."""
+
+_UNNAMING = frozenset(
+    {EventKind.REMOVE, EventKind.RENAME, EventKind.EXCHANGE, EventKind.MOVE_IN, EventKind.ROLLBACK}
+)
+"""The events that can take a name from a directory."""
 
 
 class Context:
@@ -418,17 +423,22 @@ class Context:
         replaces: tuple[int, int, int] | None = None,
         other: tuple[int, int] | None = None,
         kept_bytes: int = 0,
+        is_directory: bool = True,
     ) -> None:
         """Record an event below `directory`, unless that lies in a staged or detached tree.
 
         If the name is a graft, `inode_view` is the view that it leads to. `StoredEvent` describes
-        the last three.
+        `replaces`, `other` and `kept_bytes`. `is_directory` is False if the name is a file's.
         """
         at = self.chain_numbers.get((view, directory))
         if at is None:
             at = self._chain(view, directory)
         if at < 0:
             return
+        if kind in _UNNAMING and (is_directory or other):
+            changed = (view, directory, name), (view, to_directory, to_name)
+            left = changed if to_directory else changed[:1]
+            self.effects.append(DirectoryLeft(self.session_id, self.seq, left))
         to = self._chain(view, to_directory) if to_directory else -1
         if self.counters.format < EVENT_DETAILS_FORMAT:
             other, kept_bytes = None, 0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from nokv.types.delegations import Name
+
 
 class SessionLive(msgspec.Struct, frozen=True):
     """A session was opened, or opened again with its nonce: restart its time to live."""
@@ -47,4 +49,20 @@ class WayChanged(msgspec.Struct, frozen=True):
     seq: int
 
 
-Effect = SessionLive | SessionDead | CheckpointReached | BackupReached | LockWaitOver | WayChanged
+class DirectoryLeft(msgspec.Struct, frozen=True):
+    """A command moved, removed or replaced a directory. Kernels may still use these names."""
+
+    session: int
+    seq: int
+    names: tuple[Name, ...]
+
+
+Effect = (
+    SessionLive
+    | SessionDead
+    | CheckpointReached
+    | BackupReached
+    | LockWaitOver
+    | WayChanged
+    | DirectoryLeft
+)

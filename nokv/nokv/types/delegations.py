@@ -14,6 +14,18 @@ from nokv.types.values import At, Attr, Lenient, Strict
 Place = tuple[int, int]
 """(view, inode) of a directory."""
 
+Name = tuple[int, int, bytes]
+"""(view, inode) of a directory, and a name in it."""
+
+NAME_LEASE_S: Final = 0.25
+"""How long a kernel may use the name of a directory, counted from before the mount asked."""
+
+NAME_LATE_S: Final = 0.05
+"""How long after a reply the kernel may begin to count the lifetime of its name."""
+
+REPORTED_NAMES_MAX: Final = 1024
+"""Names in one poll."""
+
 HOLDERS_MAX: Final = 8
 """Holders that a delegation names. With one more, it counts for everybody."""
 

@@ -249,6 +249,9 @@ OWN_CHANGES_FORMAT: Final = 27
 MOUNT_CACHES_FORMAT: Final = 27
 """From this format on, a volume can turn on the caches of its mounts."""
 
+NAME_LEASES_FORMAT: Final = 28
+"""From this format on, the leader leases the names of directories to mounts."""
+
 HISTORY_FORMAT: Final = 28
 """From this format on, a shard can keep its recent states without a snapshot."""
 

@@ -13,7 +13,13 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
-from nokv.types.formats import FOREIGN_FORMAT, RETENTION_FORMAT, S3_FORMAT, since
+from nokv.types.formats import (
+    FOREIGN_FORMAT,
+    NAME_LEASES_FORMAT,
+    RETENTION_FORMAT,
+    S3_FORMAT,
+    since,
+)
 from nokv.types.gc import (
     EndedPinsReply,
     GetPendingDrops,
@@ -102,6 +108,8 @@ class Lookup(Strict, frozen=True, tag=2):
     now, an absent name is Stale. With `map_bytes`, the reply has no map then."""
     foreign: Annotated[bool, since(FOREIGN_FORMAT)] = False
     """As for BodyMap. Without it, the reply omits a map with foreign extents."""
+    lease: Annotated[bool, since(NAME_LEASES_FORMAT)] = False
+    """Whether to lease the name for NAME_LEASE_S. `parent` must have no path."""
 
 
 class ReadLink(Strict, frozen=True, tag=3):
@@ -361,6 +369,8 @@ class AttrReply(Lenient, frozen=True, tag=1):
     """With `GetAttr` and `Lookup`: at least so many bytes of the file are in holes."""
     is_original: bool = False
     """With `GetAttr`: it is a directory whose contents were never replaced as a whole."""
+    is_leased: bool = False
+    """With `Lookup.lease`. Only the leader grants it."""
 
 
 class BytesReply(Lenient, frozen=True, tag=2):

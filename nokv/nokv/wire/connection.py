@@ -46,6 +46,7 @@ from nokv.wire.rpc import (
     OpenBackup,
     OpenWatch,
     Ping,
+    PollRecalls,
     Propose,
     Query,
     Renew,
@@ -155,6 +156,7 @@ class RpcConnection(asyncio.Protocol):
         self._calls: dict[int, _Call] = {}
         self._streams: dict[int, OnFrame] = {}
         self._in_flight_bytes = 0
+        self._polls = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._outgoing: list[bytes] = []
         self._flush_due = False
@@ -306,6 +308,11 @@ class RpcConnection(asyncio.Protocol):
         return len(self._calls)
 
     @property
+    def load(self) -> int:
+        """The same without polls, which wait at the node and cause no work there."""
+        return len(self._calls) - self._polls
+
+    @property
     def streams(self) -> int:
         """Number of open streams."""
         return len(self._streams)
@@ -430,7 +437,7 @@ class RpcConnection(asyncio.Protocol):
         left_ms = max(1, int((deadline - now_s) * 1000))
         request = Request(self._next_id, left_ms, self._shard, body)
         if self.format < STATE_FORMAT and isinstance(
-            body, Query | OpenWatch | OpenBackup | Renew | GetStream
+            body, Query | OpenWatch | OpenBackup | Renew | GetStream | PollRecalls
         ):
             # Older nodes refuse unknown fields, even unused ones.
             data = frame(encode_at(request, needed_format(request)))
@@ -444,6 +451,7 @@ class RpcConnection(asyncio.Protocol):
             self._asked_s = expected_s
         self._calls[self._next_id] = _Call(answer, deadline, len(data), type(body), now_s)
         self._in_flight_bytes += len(data)
+        self._polls += type(body) is PollRecalls
         if len(self._calls) == 1 and not self._outgoing and not self._write_paused:
             # Write at once, because no other request could share this write.
             assert self._transport is not None, "an open connection has a transport"
@@ -503,6 +511,7 @@ class RpcConnection(asyncio.Protocol):
         call = self._calls.pop(number, None)
         if call is not None:
             self._in_flight_bytes -= call.size_bytes
+            self._polls -= call.kind is PollRecalls
             assert self._in_flight_bytes >= 0, "more bytes answered than sent"
             if self._waiting:
                 self._wake()

@@ -10,7 +10,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
-from nokv.types.formats import READER_FORMAT, RETENTION_FORMAT, since
+from nokv.types.delegations import Name
+from nokv.types.formats import NAME_LEASES_FORMAT, READER_FORMAT, RETENTION_FORMAT, since
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
@@ -250,6 +251,8 @@ class PollRecalls(Strict, frozen=True, tag=21):
     """Whether the answer may wait a moment for a recall."""
     is_last: bool = False
     """End the lease instead: the holder has stopped using its memory."""
+    names: Annotated[tuple[Name, ...], since(NAME_LEASES_FORMAT)] = ()
+    """Names of directories that the holder's kernel has just got from memory. They need leases."""
 
 
 class OpenStore(Strict, frozen=True, tag=22):

@@ -227,7 +227,7 @@ class Cluster:
             self._commit,
             time.monotonic,
             self.leader_address,
-            lambda _: 0.0,
+            lambda *_: 0.0,
         )
         self._ticks: asyncio.TimerHandle | None = None
         self._is_ending_recalls = False

@@ -41,7 +41,7 @@ from nokv.errors import (
 from nokv.types.commands import Op
 from nokv.types.delegations import Own
 from nokv.types.formats import NEWS_FORMAT
-from nokv.types.reads import GetVolume, VolumeReply
+from nokv.types.reads import AttrReply, GetVolume, Lookup, VolumeReply
 from nokv.types.results import Result
 from nokv.types.values import Caller
 from nokv.wire.address import parse_address
@@ -211,6 +211,7 @@ class Router:
         self._leader: Node | None = None
         self._home: Node | None = None
         """The random node for reads of snapshots. After a failed read: the one that answered."""
+        self._missed_leader_s = -math.inf
         self._follower_reads = 0
         self.throttle: Final = Throttle(self._rng)
         self._wants_all = self._has_lost_member = False
@@ -806,10 +807,11 @@ class Router:
 
     # ------------------------------------------------------------ reads
 
-    def pick(self, *, is_past: bool = False) -> RpcConnection | None:
+    def pick(self, *, is_past: bool = False, leases: bool = False) -> RpcConnection | None:
         """Return the connection with the fewest calls in flight.
 
         Among equal ones, prefer the leader's, or for a snapshot that to this client's random node.
+        With `leases`, always prefer the leader's.
         """
         first = self._leader
         if is_past:
@@ -823,16 +825,16 @@ class Router:
         if first is None or first.live is None:
             first = self._home
         best = first.live if first is not None and not first.is_silent else None
-        if best is not None and best.in_flight == 0:
+        if best is not None and (leases or best.load == 0):
             return best
         now = asyncio.get_running_loop().time()
         for node in self._nodes:
             live = node.live
             if live is None or node.rest_until_s > now or node.is_silent:
                 continue
-            if best is None or live.in_flight < best.in_flight:
+            if best is None or live.load < best.load:
                 best = live
-        if best is not None and best.in_flight == SPREAD_CALLS:
+        if best is not None and best.load == SPREAD_CALLS:
             self._open_all(self.nodes)
         return best
 
@@ -847,7 +849,8 @@ class Router:
         if self.root:
             query = confine(query, self.root)
         is_past = bool(getattr(query.read, "at_version", 0))
-        connection = self.pick(is_past=is_past) if node is None else node.live
+        leases = type(query.read) is Lookup and query.read.lease
+        connection = self.pick(is_past=is_past, leases=leases) if node is None else node.live
         if connection is not None and not self.throttle.gap_s:
             try:
                 reply = await connection.call(query, timeout_s=min(timeout_s, READ_ATTEMPT_S))
@@ -856,10 +859,21 @@ class Router:
                     self.throttle.refused(math.inf)
                 return await self._query_again(query, timeout_s, node, connection, error)
             if isinstance(reply, QueryReply):
+                if leases and type(reply.value) is AttrReply and not reply.value.is_leased:
+                    self._missed_leader(connection)
                 return reply
             message = f"{connection.address} answered a read with {type(reply).__name__}"
             raise Unavailable(message)
         return await self._query_again(query, timeout_s, node, None, None)
+
+    def _missed_leader(self, follower: RpcConnection) -> None:
+        """Search for the leader in the background. A client that only reads has no other cause."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._missed_leader_s + RECONNECT_S:
+            if follower is self.leader:
+                self.doubt_leader()
+            self._missed_leader_s, self._has_lost_member = now_s, True
+            self._changed.set()
 
     async def _query_again(
         self,

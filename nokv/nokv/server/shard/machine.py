@@ -18,6 +18,7 @@ from nokv.server.net.fair_share import Shares
 from nokv.state.effects import (
     BackupReached,
     CheckpointReached,
+    DirectoryLeft,
     Effect,
     LockWaitOver,
     SessionDead,
@@ -51,6 +52,10 @@ class Effects(Protocol):
 
     def way_changed(self, session: int, seq: int) -> None:
         """A command changed the way to a directory on another shard."""
+        ...
+
+    def directory_left(self, left: DirectoryLeft) -> None:
+        """A command took a name from a directory."""
         ...
 
     def checkpoint(self, number: int, applied_index: int, version: int) -> None:
@@ -201,6 +206,8 @@ class MachinePort:
                 self.effects.lock_wait_over(effect.session, effect.ticket, effect.granted)
             elif isinstance(effect, WayChanged):
                 self.effects.way_changed(effect.session, effect.seq)
+            elif isinstance(effect, DirectoryLeft):
+                self.effects.directory_left(effect)
             else:
                 assert isinstance(effect, SessionDead)
                 self.effects.session_dead(effect.session)

@@ -51,6 +51,11 @@ class Client(Protocol):
         """Whether the client still waits for the answer."""
         ...
 
+    @property
+    def connection(self) -> object:
+        """The same object for all requests of one connection."""
+        ...
+
     def answer(self, body: ResponseBody) -> None:
         """Answer the request, unless it has expired."""
         ...
@@ -65,7 +70,7 @@ class Proposals:
         propose: replicates a command, and calls the function with its outcome.
         now_s: the monotonic clock.
         leader_address: returns where clients should go if this node does not lead.
-        wait_s: returns how long the answer to an applied command must wait (`WayChanges`).
+        wait_s: returns how long the answer to an applied command must wait for other clients.
         limits_of: returns how many sessions one token may have.
     """
 
@@ -76,7 +81,7 @@ class Proposals:
         propose: Callable[[bytes, Callable[[Outcome], None]], None],
         now_s: Callable[[], float],
         leader_address: Callable[[], str],
-        wait_s: Callable[[Command], float],
+        wait_s: Callable[[Command, Client], float],
         limits_of: LimitsOf = lambda _: DEFAULT_LIMITS,
         is_watched: Callable[[int], bool] = lambda _: False,
     ) -> None:
@@ -211,7 +216,7 @@ class _Batch:
         self._left = count
         self._outcomes: list[WireOutcome | None] = [None] * count
         self._waits: dict[int, float] = {}
-        """Position -> seconds for which the outcome must wait (`WayChanges`)."""
+        """Position -> seconds for which the outcome must wait (`Proposals.wait_s`)."""
         self._turns: dict[int, Turn] = {}
         """By position, the commands that others may have to follow."""
         self._waiting: dict[int, Callable[..., None]] = {}
@@ -249,7 +254,7 @@ class _Batch:
             ):
                 return
             elif not (position in self._turns and self._hold(position, command, payload, outcome)):
-                if wait_s := proposals.wait_s(command):
+                if wait_s := proposals.wait_s(command, self.call):
                     self._waits[position] = wait_s
                 self._settle(position, WireOutcome(proposals.machine.first_answer(outcome.result)))
 

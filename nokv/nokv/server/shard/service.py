@@ -46,7 +46,8 @@ from nokv.server.shard.leader_duties import LeaderDuties
 from nokv.server.shard.lock_waits import LockWaits
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Change, Membership, for_operators
-from nokv.server.shard.proposals import Proposals
+from nokv.server.shard.name_leases import NameLeases
+from nokv.server.shard.proposals import Client, Proposals
 from nokv.server.shard.read_tickets import with_tickets
 from nokv.server.shard.route_changes import WayChanges
 from nokv.server.shard.session_expiry import SessionAges
@@ -64,10 +65,11 @@ from nokv.types.commands import (
     RaiseFormat,
     is_shrinking,
 )
+from nokv.types.delegations import REPORTED_NAMES_MAX
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
-from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
+from nokv.types.limits import BATCH_MAX, LEASES_MAX, NAME_BYTES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
-from nokv.types.reads import VolumeReply
+from nokv.types.reads import AttrReply, Lookup, VolumeReply
 from nokv.types.shards import node_of, shard_of
 from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
@@ -250,6 +252,7 @@ class Service:
         self.clients: Final = Clients(now_s)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
+        self.name_leases: Final = NameLeases(port.machine, now_s)
         self._commands_per_s = 0
         self._counted = 0.0, 0
         """Time and version at which commands were last counted."""
@@ -503,9 +506,12 @@ class Service:
         waited_s = self._now_s() - queued_s
         return waited_s > QUEUED_S_MIN and waited_s > QUEUED_SHARE * (call.deadline_s - queued_s)
 
-    def _wait_s(self, command: Command) -> float:
+    def _wait_s(self, command: Command, call: Client) -> float:
         """Return how long the answer to an applied command must wait."""
-        return self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
+        way_s = self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
+        if not self._duties.active:
+            self.name_leases.distrust()
+        return max(way_s, self.name_leases.wait_s(command, call.connection))
 
     def _check(self, call: Call, queued_s: float, command: Command) -> None:
         """Raise an error if the command must not be replicated."""
@@ -607,13 +613,20 @@ class Service:
             elif isinstance(request, OpenWatch):
                 self._in_turn(self._open_watch, call, request)
             elif isinstance(request, PollRecalls):
-                self.recalls.poll(call, request, call.connection.caller)
+                self._poll(call, request)
             elif isinstance(request, GetStream):
                 self._stream_status(call, request)
             elif isinstance(request, OpenImage):
                 self.streaming.open_image(call)
             else:
                 self._renewed(call, request.marks)
+
+    def _poll(self, call: Call, poll: PollRecalls) -> None:
+        user = call.connection.caller
+        names = (one for one in poll.names[:REPORTED_NAMES_MAX] if len(one[2]) <= NAME_BYTES_MAX)
+        own = (one for one in names if user is None or self._machine.covers(user, one[0]))
+        self.name_leases.grant(own, call.connection)
+        self.recalls.poll(call, poll, user)
 
     def _serve(self, call: Call, query: Query) -> None:
         """Answer a read from the current state.
@@ -635,6 +648,11 @@ class Service:
             read = query.read
             if type(value) is VolumeReply:
                 value = self._with_settings(value)
+            elif type(read) is Lookup and read.lease and self._duties.active:
+                assert type(value) is AttrReply
+                name = read.parent.view, read.parent.inode, read.name
+                self.name_leases.grant([name], call.connection)
+                value = msgspec.structs.replace(value, is_leased=True)
             if (sealer := call.connection.sealer) is not None:
                 value = with_tickets(sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:

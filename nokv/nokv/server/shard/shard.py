@@ -62,6 +62,7 @@ from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.session_expiry import SessionAges
 from nokv.server.shard.watches.streams import Watches
 from nokv.server.tls import CurrentTls, NodeTls
+from nokv.state.effects import DirectoryLeft
 from nokv.state.machine import StateMachine
 from nokv.types.commands import InitVolume
 from nokv.types.formats import STATE_FORMAT
@@ -513,6 +514,7 @@ class Shard:
                 log.debug("leader starts its duties", extra={"fields": {"term": term}})
                 self.duties.start_leading()
                 self.service.recalls.start_leading()
+                self.service.name_leases.distrust()
                 self.service.streaming.start_leading()
 
         if self.role == Role.LEADER and not self.stopping:
@@ -537,6 +539,10 @@ class Shard:
     def way_changed(self, session: int, seq: int) -> None:
         """Let the answer to this command wait."""
         self.service.way_changes.note(session, seq)
+
+    def directory_left(self, left: DirectoryLeft) -> None:
+        """Let the answer to this command wait for the leases of the names."""
+        self.service.name_leases.note(left)
 
     def checkpoint(self, number: int, applied_index: int, version: int) -> None:
         """Notify the worker, so that it digests this checkpoint."""

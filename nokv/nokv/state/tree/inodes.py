@@ -187,6 +187,7 @@ def announce(
         generation=inode.generation,
         inode_view=inode_view,
         other=other,
+        is_directory=is_directory(inode),
     )
 
 

@@ -76,7 +76,7 @@ async def _run_job(client: Client, job: str) -> None:
             if is_own:
                 await _on_mount(client, _move, here, gone.rpartition("/")[2])
             else:
-                await fs.rename(f"{TOP}/{here}", f"{TOP}/{gone}")
+                await _move_elsewhere(client, f"{TOP}/{here}", f"{TOP}/{gone}")
             here, gone = gone, here
         path, outdated = f"{here}/result", f"{gone}/result"
         client.note("write", size, key=path)
@@ -87,6 +87,19 @@ async def _run_job(client: Client, job: str) -> None:
         await client.do("read", None, _stored_size(client, path), key=path, shown=_same)
         for one in (outdated, path, path, rng.choice(SHARED)):
             await client.do("read", None, _on_mount(client, _size, one), key=one, shown=_same)
+
+
+async def _move_elsewhere(client: Client, old: str, new: str) -> None:
+    """Return once a move is visible. Its answer waits until the mount's kernel asks again."""
+    moving = asyncio.create_task(client.fs.rename(old, new))
+    try:
+        while not await client.fs.exists(new):
+            if moving.done():
+                moving.result()
+                return
+    finally:
+        moving.cancel()
+        await asyncio.gather(moving, return_exceptions=True)
 
 
 def _same(value: object) -> object:

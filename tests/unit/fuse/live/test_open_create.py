@@ -406,7 +406,7 @@ def test_a_new_file_is_found_in_a_directory_that_took_the_place_of_another() -> 
 
 
 def test_a_program_can_work_in_a_directory_that_was_moved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moves, "LATE_S", -LONG_S)
+    monkeypatch.setattr(moves, "NAME_LATE_S", -LONG_S)
 
     async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster

@@ -1,0 +1,84 @@
+"""The names of directories that the kernels of mounts may be using without a check.
+
+chdir(2) sends no request to a mount. So the answer to a command that takes such a name from its
+directory waits until the name has expired on all other machines. The command itself does not wait.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from nokv.state.effects import DirectoryLeft
+from nokv.state.machine import StateMachine
+from nokv.types.commands import Command
+from nokv.types.delegations import NAME_LATE_S, NAME_LEASE_S, Name
+
+GRANTED_S: Final = NAME_LEASE_S + NAME_LATE_S
+
+NAMES_MAX: Final = 65_536
+"""With more leases, all names count as leased."""
+
+
+class _Lease(NamedTuple):
+    holder: object
+    """The connection that got the name last."""
+    until_s: float
+    others_until_s: float
+
+    def end_for(self, client: object) -> float:
+        """Return when the leases of all other connections end."""
+        return self.others_until_s if client is self.holder else self.until_s
+
+
+class NameLeases:
+    """Only the leader grants leases. Every node notes the commands, because it may lead next."""
+
+    def __init__(self, machine: StateMachine, now_s: Callable[[], float]) -> None:
+        self._machine = machine
+        self._now_s = now_s
+        self._leases: OrderedDict[Name, _Lease] = OrderedDict()
+        """In the order in which they end."""
+        self._changes: OrderedDict[tuple[int, int], tuple[float, set[Name]]] = OrderedDict()
+        """(session, sequence number) -> when all earlier leases end, and the changed names."""
+        self._blind_until_s = 0.0
+
+    def distrust(self) -> None:
+        """Count all names as leased, because this node does not know all leases."""
+        self._blind_until_s = self._now_s() + GRANTED_S
+
+    def grant(self, names: Iterable[Name], client: object) -> None:
+        """Note that the kernel of a mount may use these names from now on."""
+        leases, now_s = self._leases, self._now_s()
+        while leases and next(iter(leases.values())).until_s <= now_s:
+            leases.popitem(last=False)
+        for name in names:
+            if len(leases) >= NAMES_MAX:
+                self.distrust()
+                return
+            old = leases.pop(name, None)
+            leases[name] = _Lease(client, now_s + GRANTED_S, old.end_for(client) if old else 0.0)
+
+    def note(self, left: DirectoryLeft) -> None:
+        """Note the effect of a command."""
+        changes, now_s = self._changes, self._now_s()
+        while changes and next(iter(changes.values()))[0] <= now_s:
+            changes.popitem(last=False)
+        _, names = changes.setdefault((left.session, left.seq), (now_s + GRANTED_S, set()))
+        names.update(left.names)
+
+    def wait_s(self, command: Command, client: object) -> float:
+        """Return how long the answer to an applied command must wait; 0 for most."""
+        key = command.session, command.seq
+        for effect in self._machine.effects:  # results may come before effects
+            if type(effect) is DirectoryLeft and (effect.session, effect.seq) == key:
+                self.note(effect)
+        if key not in self._changes:
+            return 0.0
+        latest_s, names = self._changes[key]
+        leases = [self._leases[name] for name in names if name in self._leases]
+        end_s = max([self._blind_until_s, *(lease.end_for(client) for lease in leases)])
+        if command.own or any(lease.holder is client for lease in leases):
+            self.grant(names, client)  # its kernel gives the new name the old one's lifetime
+        return max(0.0, min(latest_s, end_s) - self._now_s())
