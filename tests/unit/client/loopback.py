@@ -30,6 +30,7 @@ from nokv.server.net.rpc import Call, RpcServer
 from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.access import allowed
 from nokv.server.shard.delegation_recalls import Recalls
+from nokv.server.shard.name_leases import NameLeases
 from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.watches.streams import Watches
 from nokv.state.machine import StateMachine
@@ -47,7 +48,7 @@ from nokv.types.commands import (
 from nokv.types.delegations import EndRecalls
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.mount_caches import SetMountCaches
-from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
+from nokv.types.reads import GetSession, GetVolume, Lookup, SessionReply, VolumeReply
 from nokv.types.results import Result
 from nokv.types.streams import Switch
 from nokv.types.tokens import GetTokens, TokensReply
@@ -100,6 +101,7 @@ class Answering:
 
     def __init__(self, cluster: Cluster, call: Call, fault: Fault | None) -> None:
         self._cluster, self._call, self._fault = cluster, call, fault
+        self.connection = call.connection
 
     @property
     def open(self) -> bool:
@@ -221,13 +223,14 @@ class Cluster:
         """Set whenever a Propose was applied."""
         self.cluster_ns = 1
         self.recalls = Recalls(self.machine, self._end_recalls, time.monotonic)
+        self.name_leases = NameLeases(self.machine, time.monotonic)
         self.proposals = Proposals(
             self.machine,
             self.recalls,
             self._commit,
             time.monotonic,
             self.leader_address,
-            lambda *_: 0.0,
+            lambda command, call: self.name_leases.wait_s(command, call.connection),
         )
         self._ticks: asyncio.TimerHandle | None = None
         self._is_ending_recalls = False
@@ -311,7 +314,10 @@ class Cluster:
 
     def serve(self, call: Call, body: Query) -> None:
         try:
-            call.answer(QueryReply(*self.machine.read(body.caller, body.read)))
+            version, value = self.machine.read(body.caller, body.read)
+            if type(body.read) is Lookup and body.read.lease:
+                value = self.name_leases.looked_up(body.read, value, call.connection)
+            call.answer(QueryReply(version, value))
         except NokvError as error:
             self.proposals.locks.fail_read(call, error, lambda: self.serve(call, body))
             if error.cached_locks and self._ticks is None:
@@ -338,6 +344,7 @@ class Cluster:
     def _commit(self, payload: bytes, done: Callable[[Outcome], None]) -> None:
         (result,) = self.apply([payload])
         done(Committed(self._index, result))
+        self.machine.take_effects()
         self.recalls.applied()
 
     def release(self) -> None:
@@ -364,6 +371,7 @@ class Cluster:
         self.internal(SessionMarks((marks,)))
 
     def poll(self, call: Call, body: PollRecalls) -> None:
+        self.name_leases.polled(body, call.connection, call.connection.caller)
         self.recalls.poll(call, body, call.connection.caller)
         if self._ticks is None:
             self._tick()

@@ -10,15 +10,24 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from nokv.state.effects import DirectoryLeft
 from nokv.state.machine import StateMachine
 from nokv.types.commands import Command
-from nokv.types.delegations import NAME_LATE_S, NAME_LEASE_S, Name
+from nokv.types.delegations import NAME_LATE_S, NAME_LEASE_S, REPORTED_NAMES_MAX, Name
+from nokv.types.limits import NAME_BYTES_MAX
+from nokv.types.reads import AttrReply, Lookup
+from nokv.types.values import Caller
+from nokv.wire.rpc import PollRecalls
 
 GRANTED_S: Final = NAME_LEASE_S + NAME_LATE_S
 
 NAMES_MAX: Final = 65_536
 """With more leases, all names count as leased."""
+
+_ALL: Final = b""
+"""All names of a directory."""
 
 
 class _Lease(NamedTuple):
@@ -47,6 +56,19 @@ class NameLeases:
     def distrust(self) -> None:
         """Count all names as leased, because this node does not know all leases."""
         self._blind_until_s = self._now_s() + GRANTED_S
+
+    def looked_up(self, read: Lookup, reply: object, client: object) -> AttrReply:
+        """Return the reply to a lookup with its lease."""
+        assert type(reply) is AttrReply
+        self.grant([(read.parent.view, read.parent.inode, read.name)], client)
+        return replace(reply, is_leased=True)
+
+    def polled(self, poll: PollRecalls, client: object, user: Caller | None) -> None:
+        """Lease the names that a delegation has protected so far. `user` is that of a token."""
+        names = (one for one in poll.names[:REPORTED_NAMES_MAX] if len(one[2]) <= NAME_BYTES_MAX)
+        self.grant(
+            (one for one in names if user is None or self._machine.covers(user, one[0])), client
+        )
 
     def grant(self, names: Iterable[Name], client: object) -> None:
         """Note that the kernel of a mount may use these names from now on."""
@@ -77,8 +99,11 @@ class NameLeases:
         if key not in self._changes:
             return 0.0
         latest_s, names = self._changes[key]
-        leases = [self._leases[name] for name in names if name in self._leases]
+        keys = (*names, *((view, inode, _ALL) for view, inode, _ in names))
+        leases = [self._leases[one] for one in keys if one in self._leases]
         end_s = max([self._blind_until_s, *(lease.end_for(client) for lease in leases)])
         if command.own or any(lease.holder is client for lease in leases):
             self.grant(names, client)  # its kernel gives the new name the old one's lifetime
+        if command.own:  # these delegations end without a recall
+            self.grant([(*place, _ALL) for place in command.own.returned], client)
         return max(0.0, min(latest_s, end_s) - self._now_s())

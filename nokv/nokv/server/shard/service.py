@@ -65,11 +65,10 @@ from nokv.types.commands import (
     RaiseFormat,
     is_shrinking,
 )
-from nokv.types.delegations import REPORTED_NAMES_MAX
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
-from nokv.types.limits import BATCH_MAX, LEASES_MAX, NAME_BYTES_MAX, UINT63_MAX
+from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
-from nokv.types.reads import AttrReply, Lookup, VolumeReply
+from nokv.types.reads import Lookup, VolumeReply
 from nokv.types.shards import node_of, shard_of
 from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
@@ -613,20 +612,14 @@ class Service:
             elif isinstance(request, OpenWatch):
                 self._in_turn(self._open_watch, call, request)
             elif isinstance(request, PollRecalls):
-                self._poll(call, request)
+                self.name_leases.polled(request, call.connection, call.connection.caller)
+                self.recalls.poll(call, request, call.connection.caller)
             elif isinstance(request, GetStream):
                 self._stream_status(call, request)
             elif isinstance(request, OpenImage):
                 self.streaming.open_image(call)
             else:
                 self._renewed(call, request.marks)
-
-    def _poll(self, call: Call, poll: PollRecalls) -> None:
-        user = call.connection.caller
-        names = (one for one in poll.names[:REPORTED_NAMES_MAX] if len(one[2]) <= NAME_BYTES_MAX)
-        own = (one for one in names if user is None or self._machine.covers(user, one[0]))
-        self.name_leases.grant(own, call.connection)
-        self.recalls.poll(call, poll, user)
 
     def _serve(self, call: Call, query: Query) -> None:
         """Answer a read from the current state.
@@ -649,10 +642,7 @@ class Service:
             if type(value) is VolumeReply:
                 value = self._with_settings(value)
             elif type(read) is Lookup and read.lease and self._duties.active:
-                assert type(value) is AttrReply
-                name = read.parent.view, read.parent.inode, read.name
-                self.name_leases.grant([name], call.connection)
-                value = msgspec.structs.replace(value, is_leased=True)
+                value = self.name_leases.looked_up(read, value, call.connection)
             if (sealer := call.connection.sealer) is not None:
                 value = with_tickets(sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
