@@ -103,7 +103,8 @@ class Moves:
         parent = name and self._nodes.known(name[0])
         if parent and (parent.view, parent.inode) != (attr.view, attr.parent):
             await self.find(node)
-        await self._new_paths.wait([node])
+        if node.is_displaced:
+            await self._new_paths.wait(node)
 
     def above(self, *nodes: Node) -> list[Node]:
         """Return these nodes and their ancestors, if a running call may have used a wrong name."""
@@ -133,7 +134,7 @@ class Moves:
     async def outwait(self, thread: int, *nodes: Node) -> None:
         """Wait until the kernel has dropped the wrong names for which a thread is trusted."""
         for one in [one for one in self.above(*nodes) if thread in self._moves[one].threads]:
-            await self._new_paths.wait([one])
+            await self._new_paths.wait(one)
             if one.is_directory and one.is_displaced:
                 end_s = one.named_ns / 1e9 + self._cache.valid_s + NAME_LATE_S
                 await asyncio.sleep(end_s - time.monotonic())

@@ -6,7 +6,7 @@ No notification can do that. The kernel moves a directory only when a lookup fin
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -40,10 +40,10 @@ class NewPaths:
             task = self._tasks[node] = asyncio.create_task(self._follow(node))
             task.add_done_callback(lambda _: self._tasks.pop(node))
 
-    async def wait(self, nodes: Iterable[Node]) -> None:
-        """Wait a moment until the kernel knows the new paths of these directories."""
-        if tasks := [self._tasks[one] for one in nodes if one.is_displaced and one in self._tasks]:
-            await asyncio.wait(tasks, timeout=PATIENCE_S)
+    async def wait(self, node: Node) -> None:
+        """Wait a moment until the kernel knows the new path of a directory."""
+        if node in self._tasks:
+            await asyncio.wait([self._tasks[node]], timeout=PATIENCE_S)
 
     async def _follow(self, node: Node) -> None:
         with suppress(OSError):  # it was removed, or the time is over
