@@ -488,7 +488,8 @@ def _start(shard: int, at: At, used: int, caller: Caller) -> _Start:
 
 def _starts(shard: int, at: At, caller: Caller) -> list[_Start]:
     """Return the beginnings of an address, the whole one first."""
-    return [_start(shard, at, used, caller) for used in range(len(at.path), -1, -1)]
+    is_up = at.path[:1] == (b"..",)  # it leaves a placed directory, so that one's way is wrong
+    return [_start(shard, at, used, caller) for used in range(len(at.path), is_up - 1, -1)]
 
 
 def _continued(at: At, used: int, way: Way) -> At:
