@@ -28,6 +28,7 @@ from nokv.types import (
     locks,
     logs,
     merges,
+    moments,
     runs,
     schedules,
     shards,
@@ -561,6 +562,21 @@ def _find_scopes(d: Draw) -> tokens.FindScopes:
     return tokens.FindScopes(tuple(others))
 
 
+def _moment(d: Draw) -> int:
+    """Let the cluster record a moment, and return any."""
+    d.world.twins.do(moments.SetHistory(is_on=True))
+    d.world.twins.do(moments.RecordMoment())
+    return d.one(d.world.twins.full.machine.history.kept).version
+
+
+def _list_moments(d: Draw) -> moments.ListMoments:
+    return moments.ListMoments(d.address(d.one((is_file, is_directory))), _moment(d) - 1)
+
+
+def _hold_moment(d: Draw) -> moments.HoldMoment:
+    return moments.HoldMoment(d.address(is_directory), _moment(d))
+
+
 ALLOWED: dict[type, Builder] = {
     c.Mkdir: lambda d: c.Mkdir(*d.free(), 0o777),
     c.Create: lambda d: c.Create(*d.free(), d.one((0o666, 0o666, 0))),
@@ -663,6 +679,10 @@ ALLOWED: dict[type, Builder] = {
     logs.ReadLog: lambda d: logs.ReadLog(d.address(is_view if d.chance(2) else is_directory)),
     logs.FindMerge: _find_merge,
     tokens.FindScopes: _find_scopes,
+    moments.ListMoments: _list_moments,
+    moments.HoldMoment: _hold_moment,
+    moments.ReleaseMoment: lambda d: moments.ReleaseMoment(d.number()),
+    moments.GetHistorySetting: lambda _: moments.GetHistorySetting(),
 }
 """The kinds that succeed for a token in its scopes."""
 
@@ -717,6 +737,11 @@ REFUSED: dict[type, Builder] = {
     AddSource: lambda _: AddSource(_SOURCE),
     SetKmsKey: lambda _: SetKmsKey("key"),
     SetMountCaches: lambda _: SetMountCaches(is_on=True),
+    moments.SetHistory: lambda _: moments.SetHistory(is_on=False),
+    moments.RecordMoment: lambda _: moments.RecordMoment(),
+    moments.TrimMoments: lambda _: moments.TrimMoments(end_oldest=True),
+    moments.ChangeHistory: lambda d: moments.ChangeHistory(d.address(is_view), 0),
+    moments.ListRetained: lambda _: moments.ListRetained(),
     SetStreaming: lambda _: SetStreaming(is_on=False),
     RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
     SetKeep: lambda _: SetKeep(10**9),

@@ -40,6 +40,7 @@ _META_FOLLOWING = (
     *(keys.TRACK_PREFIX, keys.TRACKED_PREFIX, keys.GRAFT_PREFIX, keys.KEPT_PREFIX),
     *(keys.PACK_PREFIX, keys.LIVE_PREFIX, keys.CHANGED_PREFIX, keys.SESSION_PIN_PREFIX),
     *(keys.MERGED_PREFIX, keys.ENDED_PIN_PREFIX, keys.AFTER_COPY_PREFIX),
+    *(keys.GRAVE_PREFIX, keys.BURIED_PREFIX),
     *(keys.LOGGED_PREFIX, keys.LOG_RECORD_PREFIX, keys.TRASH_OF_PREFIX, keys.SCOPE_PREFIX),
     *(keys.TOKEN_SESSION_PREFIX, keys.FLATTEN_PREFIX, keys.FLATTEN_TODO_PREFIX, keys.NAMED_PREFIX),
 )
@@ -225,7 +226,7 @@ class Writes:
             return False
         before, after = records.decode_view(old), records.decode_view(new)
         if int.from_bytes(key, "big") in self.rights.placed:
-            before = replace(before, holder=after.holder)
+            before = replace(before, holder=after.holder, arrived=after.arrived)
         if before.writer and after.writer:  # a snapshot waits for the holder
             before = replace(before, writer=replace(before.writer, wanted=after.writer.wanted))
         return replace(before, changed=after.changed) == after
@@ -280,6 +281,8 @@ class Writes:
             return self._snapshot(key.removeprefix(keys.SNAPSHOT_PREFIX).decode(), old, new)
         if key.startswith((keys.READING_PREFIX, keys.LEASED_PREFIX)):
             return self._is_own(int.from_bytes(key[-8:], "big"))
+        if key.startswith(keys.MOMENT_HOLD_PREFIX):
+            return self._is_own(int.from_bytes(key[-16:-8], "big"))
         if key.startswith(keys.TOKEN_COUNT_PREFIX):
             return key == keys.token_count(self.token)
         if key.startswith(keys.DELEGATION_PREFIX):

@@ -144,6 +144,9 @@ class Program:
         d = self.draw
         if d.is_hostile and kind in building.ALLOWED and d.chance(4):
             request = d.mutated(request)
+        kept = self.twins.full.machine.history.kept
+        if kept and "at_version" in request.__struct_fields__ and d.chance(2):
+            request = replace(request, at_version=d.one(kept).version)
         if kind in building.READS:
             self.read(request)
             return

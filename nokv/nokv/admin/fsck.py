@@ -649,9 +649,11 @@ def _named(
 
     @functools.cache
     def pins(view: int) -> tuple[int, ...]:
-        return tuple(
-            one for one in present.pins(view) if inherited or not is_inherited(present, view, one)
-        )
+        stored = present.stored_pins(view)
+        own = [one for one in stored if inherited or not is_inherited(present, view, one)]
+        origin = origin_of(present)  # a restore ends the moments of its backup
+        first = 0 if origin is None else origin.version
+        return tuple(sorted(own + [one for one in present.moments(view) if one > first]))
 
     guards = replace(read_guards(present), restored_version=-1, pins=pins)
 

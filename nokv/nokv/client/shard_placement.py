@@ -17,6 +17,7 @@ from nokv.client.cluster.shipping import flush
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED
+from nokv.client.versions.moments import pass_on_setting
 from nokv.errors import (
     AlreadyExists,
     ChangeRefused,
@@ -330,6 +331,7 @@ class ShardSet(Part):
     async def _place(self, path: AnyPath, shard: int, mode: int) -> None:
         parent, name = split(path)
         core, deadline_s = await self._core.shards.core(shard), self._options.deadline_s
+        await pass_on_setting(self._core, core)
         while True:
             op = Place(At(0, 1, parent), name, mode, shard)
             caller = self._core.caller

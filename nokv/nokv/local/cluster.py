@@ -109,6 +109,7 @@ class LocalCluster:
         store: Store | None = None,
         settings: Settings | None = None,
         tls: bool = False,
+        history: bool = False,
         detached: bool = False,
         timeout_s: float = READY_S,
     ) -> Self:
@@ -122,6 +123,7 @@ class LocalCluster:
             settings: for every `node.toml`, for example `{"timing.commit_interval_ms": 100}`.
                 With `{"auth.required": True}`, clients need a token, or `folder.token`.
             tls: use TLS for all connections. Clients then need `folder.environment`.
+            history: keep a history, as other new volumes do. Removed files then keep their objects.
             detached: keep the nodes running if this process ends without `close`.
             timeout_s: time limit for becoming ready.
 
@@ -132,6 +134,7 @@ class LocalCluster:
         path = Path(directory) if directory is not None else Path(tempfile.mkdtemp(prefix="nokv-"))
         if directory is None:
             settings = {**TEMPORARY, **(settings or {})}
+        settings = {"sessions.start_history": history, **(settings or {})}
         ports = free_ports(3 * nodes, random.Random())
         members = [NodePorts(i + 1, *ports[3 * i : 3 * i + 3]) for i in range(nodes)]
         cluster: Self | None = None

@@ -150,6 +150,8 @@ class SessionsConfig(_Section, frozen=True, kw_only=True):
     """Records that one step of background work may remove."""
     reap_busy_per_s: Annotated[int, msgspec.Meta(ge=100, le=1_000_000)] = 10_500
     """Removals a second by background work while clients send commands; unlimited otherwise."""
+    start_history: bool = True
+    """Whether a new volume keeps a history. After its first start, use `nokv volume history`."""
 
 
 class WorkerConfig(_Section, frozen=True, kw_only=True):

@@ -78,6 +78,8 @@ JOB_FLAGS = 6
 """Index the inode flags that were set under older state formats."""
 JOB_LOG = 7
 """Delete the records of an ended log."""
+JOB_MOMENT = 8
+"""Do the work of JOB_UNPIN in each view that no longer has a moment."""
 
 
 Chains = dict[tuple[int, ...], int]

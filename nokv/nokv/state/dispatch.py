@@ -16,6 +16,7 @@ from nokv.state.ops import (
     certificates,
     encryption,
     maintenance,
+    moments,
     mount_caches,
     prune,
     session,
@@ -65,6 +66,7 @@ from nokv.types.commands import (
 from nokv.types.copies import Copy
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
+from nokv.types.moments import RecordMoment, SetHistory
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.results import ResultValue
 from nokv.types.s3 import Prune
@@ -87,6 +89,8 @@ SESSIONLESS: tuple[type, ...] = (
     ContinueToken,
     SetKmsKey,
     SetMountCaches,
+    SetHistory,
+    RecordMoment,
     RevokeCertificate,
     BeginSecretChange,
     FinishSecretChange,
@@ -157,6 +161,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **import_objects.HANDLERS,
     **encryption.HANDLERS,
     **mount_caches.HANDLERS,
+    **moments.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {

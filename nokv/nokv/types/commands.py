@@ -32,6 +32,14 @@ from nokv.types.gc import ForgetPins
 from nokv.types.inline import MoveClosed, MoveInline
 from nokv.types.locks import CacheLock, CancelLock, ReturnLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
+from nokv.types.moments import (
+    ChangeHistory,
+    HoldMoment,
+    RecordMoment,
+    ReleaseMoment,
+    SetHistory,
+    TrimMoments,
+)
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.runs import BeginWork, EndWork
 from nokv.types.s3 import Prune
@@ -838,6 +846,12 @@ Op = (
     | MarkDamaged
     | BeginWork
     | EndWork
+    | SetHistory
+    | RecordMoment
+    | TrimMoments
+    | HoldMoment
+    | ReleaseMoment
+    | ChangeHistory
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -858,6 +872,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     ExpireTrash,
     EndShard,
     EndRecalls,
+    TrimMoments,
     RunSchedule,
 )
 """Accepted only from the node itself and its worker."""
@@ -886,6 +901,8 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     RemoveSource,
     SetKmsKey,
     SetMountCaches,
+    SetHistory,
+    RecordMoment,
     SetStreaming,
     SetKeep,
     Repack,
@@ -934,6 +951,11 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     RevokeToken,
     SetStreaming,
     SetKeep,
+    SetHistory,
+    TrimMoments,
+    HoldMoment,
+    ReleaseMoment,
+    ChangeHistory,
     AfterCopy,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""

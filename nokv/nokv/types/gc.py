@@ -40,6 +40,8 @@ class Why(IntEnum):
     as `name`."""
     HISTORY = 11
     """Continuous backup reaches back to a state that needs it, until cluster time `at`."""
+    WORKSPACE_HISTORY = 12
+    """View `by` has the moment `at`."""
 
 
 class Reason(Lenient, frozen=True):

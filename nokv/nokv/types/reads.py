@@ -44,6 +44,14 @@ from nokv.types.merges import (
     ReadNodes,
     SidesReply,
 )
+from nokv.types.moments import (
+    GetHistorySetting,
+    HistorySetting,
+    ListMoments,
+    ListRetained,
+    MomentsReply,
+    RetainedReply,
+)
 from nokv.types.runs import GetWork, WorkReply
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
@@ -340,6 +348,9 @@ Read = (
     | ListInline
     | FindImported
     | ListDamaged
+    | ListMoments
+    | ListRetained
+    | GetHistorySetting
 )
 
 OPERATOR_READS: tuple[type[Strict], ...] = (
@@ -713,4 +724,7 @@ ReadValue = (
     | ImportedReply
     | DamagedReply
     | WorkReply
+    | MomentsReply
+    | RetainedReply
+    | HistorySetting
 )

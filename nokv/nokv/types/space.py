@@ -50,6 +50,8 @@ class Use(Lenient, frozen=True):
     """It has no ranges, and only the clones among `pins` count: a rewrite leaves them the pack."""
     earlier: int = 0
     """`Why.HISTORY` or `Why.DRILL` if only earlier states need them."""
+    in_history: bool = False
+    """There is a moment among `pins`."""
 
 
 LIVE, DEAD = Use(is_live=True), Use()

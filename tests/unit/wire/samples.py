@@ -28,6 +28,7 @@ from nokv.types import (
     locks,
     logs,
     merges,
+    moments,
     mount_caches,
     reads,
     results,
@@ -64,7 +65,7 @@ MODULES = (
         delegations,
         write_back,
     ),
-    *(damage, inline, certificates, clients, admin_secrets, keyring, mount_caches),
+    *(damage, inline, certificates, clients, admin_secrets, keyring, mount_caches, moments),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

@@ -13,6 +13,7 @@ from typing import Final
 
 from nokv.errors import Delegated
 from nokv.server.config import SessionsConfig
+from nokv.server.shard.history_duty import HistoryDuty
 from nokv.server.shard.session_expiry import SessionAges
 from nokv.state.machine import StateMachine
 from nokv.state.views.flatten import Search
@@ -34,6 +35,7 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
+from nokv.types.moments import SetHistory
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.results import Reaped, Result
 from nokv.types.schedules import RunSchedule
@@ -123,6 +125,7 @@ class LeaderDuties:
         """The schedules that are due, each with the time of its next attempt."""
         self._search = Search()
         """The current search for a view to flatten; each tick continues it."""
+        self.history = HistoryDuty(machine)
         self._busy: set[str] = set()
         """Duties with a proposal in flight; each may have one."""
         self._expiring = 0
@@ -140,8 +143,7 @@ class LeaderDuties:
         self._seen_version = self._seen_steps = 0
         """Values at the last tick."""
         self.reaps_total = self.reaped_total = 0
-        self.marks_total = 0
-        self.flatten_steps_total = 0
+        self.marks_total = self.flatten_steps_total = 0
         self.snapshots_expired_total = 0
         self.trash_expired_total = 0
 
@@ -168,6 +170,7 @@ class LeaderDuties:
         """Stop all background work at once."""
         self.active = False
         self._leadership += 1
+        self.history = HistoryDuty(self._machine)
         self._marks.clear()
 
     # ------------------------------------------------------------ ticks
@@ -199,6 +202,7 @@ class LeaderDuties:
             self._end_leases(now_ns)
             self._empty_trash(now_ns)
         self._run_schedules(now_ns)
+        self._keep_history(now_ns)
         self._raise_format()
         self._reserve_names(self._machine.format)
         self._record_kms_key(self._machine.format)
@@ -244,6 +248,8 @@ class LeaderDuties:
         is_first_start = old_format == FIRST_STATE_FORMAT and self._machine.origin() is None
         if is_first_start and new_format >= SetMountCaches.SINCE:
             self._propose("caches", SetMountCaches(is_on=True))
+        if is_first_start and new_format >= SetHistory.SINCE and self._config.start_history:
+            self._propose("history", SetHistory(is_on=True))
 
     def _reserve_names(self, state_format: int) -> None:
         """Create the reserved directory if it is missing, once after each election."""
@@ -414,6 +420,12 @@ class LeaderDuties:
         if number and not self._disks_low():
             self._schedules[number] = now_ns + SCHEDULES_AGAIN_NS
             self._propose(f"snapshot schedule {number}", RunSchedule(number), done)
+
+    def _keep_history(self, now_ns: int) -> None:
+        if "history" not in self._busy and self._machine.initialised():
+            op = self.history.next_command(now_ns, disks_low=self._disks_low())
+            if op is not None:
+                self._propose("history", op)
 
     def _empty_trash(self, now_ns: int) -> None:
         """Delete the trash whose retention has expired."""

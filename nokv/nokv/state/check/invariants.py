@@ -18,12 +18,14 @@ from msgspec.structs import replace
 from nokv.state.check.hold_invariants import check_holds
 from nokv.state.check.lock_invariants import check_locks
 from nokv.state.check.merge_invariants import check_clones, check_logs
+from nokv.state.check.moment_invariants import check_moments
 from nokv.state.check.streaming import Cursor, Records, Sort, jobs_of, own_rows
 from nokv.state.check.token_invariants import check_tokens
 from nokv.state.check.view_invariants import check_views
 from nokv.state.context import (
     DIRECTORY,
     JOB_FLAGS,
+    JOB_MOMENT,
     JOB_ORPHAN,
     JOB_TRIM,
     JOB_UNPIN,
@@ -86,6 +88,7 @@ def checks(source: KV | Source, sort: Sort = sorted) -> Iterator[tuple[str, Call
     yield "link counts", partial(_check_links, state)
     yield "usage", partial(_check_usage, state)
     yield "history", partial(_check_history, state)
+    yield "the times of history", partial(check_moments, present, state.sessions, state.unpinning)
     yield "the index of flags", partial(_check_flag_index, state)
     yield "sessions", partial(_check_sessions, state)
     yield "counters", partial(_check_counters, state)
@@ -123,6 +126,12 @@ class _State:
         if key in self._roots:  # a copied root has the parent from its origin
             return replace(inode, parent=0, name=b"")
         return inode
+
+    def unpinning(self) -> set[int]:
+        """Return the views in which a job will reclaim history."""
+        first = min((job.view for job in self.jobs() if job.kind == JOB_MOMENT), default=2**64)
+        views = {job.view for job in self.jobs() if job.kind == JOB_UNPIN}
+        return views | {view for view in self.views if view >= first}
 
     def orphans(self) -> Iterator[bytes]:
         """Yield the keys of the detached roots in plain views."""
@@ -270,7 +279,7 @@ def _check_usage(state: _State) -> None:
 
 def _check_history(state: _State) -> None:
     """Check that each row of history has one owner, and that a pin or a waiting job needs it."""
-    waiting = {job.view for job in state.jobs() if job.kind == JOB_UNPIN}
+    waiting = state.unpinning()
     for row, _ in state.rows(Family.RECLAIM):
         newest, born, family, record, death = keys.reclaim_parts(row)
         key = keys.history(family, record, death)
@@ -278,7 +287,7 @@ def _check_history(state: _State) -> None:
         assert value is not None, f"a RECLAIM row without history: {row.hex()}"
         assert born_of(value) == born <= newest < death, f"a RECLAIM row at odds: {row.hex()}"
         view = int.from_bytes(row[:8], "big")
-        needed = any(born <= pin < death for pin in state.pins[view])
+        needed = any(born <= pin < death for pin in state.source.pins(view))
         assert needed or view in waiting, f"history that no pin shows: {family.name} {record.hex()}"
     dropped = (decode_drop(value).history for _, value in state.rows(Family.DROP))
     reclaimed = (

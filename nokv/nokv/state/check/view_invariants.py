@@ -11,6 +11,7 @@ from itertools import groupby
 
 from nokv.state.check.streaming import Cursor, Sort, jobs_of
 from nokv.state.context import (
+    JOB_MOMENT,
     JOB_ORPHAN,
     JOB_UNPIN,
     JOB_VIEW,
@@ -338,7 +339,7 @@ def _check_pins(shard: _Shard) -> None:
     index = {key for key, _ in shard.present.own_scan(Family.META, keys.SESSION_PIN_PREFIX, end)}
     assert index == sessions, f"pins by their sessions: {index ^ sessions}"
     for number in shard.views:
-        counted = shard.present.pin_count(number), shard.present.pins(number)
+        counted = shard.present.pin_count(number), shard.present.stored_pins(number)
         rows_of_it = versions[number]
         assert counted == (len(rows_of_it), tuple(dict.fromkeys(rows_of_it))), (
             f"view {number} has {counted[0]} pins at {counted[1]}, and rows at {rows_of_it}"
@@ -363,7 +364,10 @@ def _check_tracks(shard: _Shard) -> None:
 def _check_dead(shard: _Shard) -> None:
     """Check that a dead view remains only while something that re-queues its cleanup needs it."""
     queued = {job.view for job in jobs_of(shard.present) if job.kind in (JOB_UNPIN, JOB_VIEW)}
-    pinned = {keys.pin_parts(key)[0] for key, _ in shard.present.own_scan(Family.PIN, b"", _LAST)}
+    first = min(
+        (job.view for job in jobs_of(shard.present) if job.kind == JOB_MOMENT), default=2**64
+    )
+    pinned = {number for number in shard.views if number >= first or shard.present.pins(number)}
     for number, view in shard.views.items():
         if not view.dead:
             holder = shard.views[view.holder[0]] if view.holder is not None else view

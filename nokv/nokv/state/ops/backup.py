@@ -36,6 +36,7 @@ from nokv.state.store.records import (
     decode_session,
 )
 from nokv.state.store.txn import Txn
+from nokv.state.views import moments
 from nokv.types.commands import (
     AdoptVolume,
     CreateBackup,
@@ -319,6 +320,7 @@ def restore_volume(ctx: Context, op: RestoreVolume) -> Done:
     for view in ctx.txn.writers:  # their holders work in the original
         revoke(ctx.txn, view)
     revoke_all(ctx)
+    moments.end_all(ctx)  # no backup keeps their objects
     forget_admin_secrets(ctx.txn)
     return Done()
 

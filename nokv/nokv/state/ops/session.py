@@ -28,6 +28,7 @@ from nokv.state.store.txn import Txn
 from nokv.state.tree.lock_tables import end_session_locks
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import detach_tree, nested_below
+from nokv.state.views.moments import holds_of_session
 from nokv.state.views.pins import share_of, too_many_pins
 from nokv.types.commands import (
     ExpireSession,
@@ -140,6 +141,8 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
             detach_tree(ctx, view, ino, need_inode(ctx.txn, view, ino))
     for pin in _pins_of(ctx, op.target):
         _remove_pin(ctx, *pin)
+    for key in holds_of_session(ctx.txn, op.target):
+        ctx.txn.delete_row(Family.META, key)
     abandon_of(ctx, op.target)
     end_session_locks(ctx, op.target)
     ended = msgspec.structs.replace(

@@ -16,6 +16,7 @@ from nokv.state.store.pinned import PinnedSource, Source, shard_of
 from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import permissions
+from nokv.state.tree.moment_access import need_still
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, SUM_BYTES, UINT63_MAX
@@ -153,6 +154,7 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
         message = "{} is {}, not a regular file"
         raise InvalidArgument(message, printable_at(request.at), special_kind(found.inode))
     permissions.need(found.inode, caller, permissions.R)
+    need_still(source, (found.view, found.ino), permissions.R)
     lease = _lease(source, request, found.view, found.ino)
     if lease is None and request.body:
         message = (

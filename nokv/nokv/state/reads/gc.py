@@ -16,7 +16,15 @@ import msgspec
 
 from nokv.state.bodies.extents import holds_of, size_of
 from nokv.state.bodies.packs import count_holds
-from nokv.state.context import JOB_FLAGS, JOB_LOG, JOB_ORPHAN, JOB_TRIM, JOB_UNPIN, JOB_VIEW
+from nokv.state.context import (
+    JOB_FLAGS,
+    JOB_LOG,
+    JOB_MOMENT,
+    JOB_ORPHAN,
+    JOB_TRIM,
+    JOB_UNPIN,
+    JOB_VIEW,
+)
 from nokv.state.ops.backup import backups_of, given_name
 from nokv.state.ops.gc.collect_objects import (
     CHUNKS_A_STEP,
@@ -76,6 +84,7 @@ _JOBS = {
     JOB_VIEW: "view",
     JOB_FLAGS: "flags",
     JOB_LOG: "log",
+    JOB_MOMENT: "unpin",
 }
 
 _PinRow = tuple[int, int, Pin]
@@ -149,6 +158,9 @@ def _pending(
     objects, size_bytes = _contents(source, drop)
     shared = sum(_is_shared(source, obj) for obj in objects)
     reasons = list(islice(_reasons(drop, holders, grace_ns), REASONS_MAX))
+    moments = [one for one in source.moments(drop.view) if drop.born <= one < drop.death]
+    if moments and not drop.flat:
+        reasons.insert(0, Reason(Why.WORKSPACE_HISTORY, by=drop.view, at=moments[-1]))
     if is_history_alone(drop) and {one.why for one in reasons} == {Why.FLOOR, Why.GRACE}:
         reasons.pop()  # it is deleted once all readers have moved on, whatever its age
     earlier = retained_for(source, drop, request.retention, holders.guards.cluster_ns)

@@ -83,7 +83,7 @@ def _holds(txn: Txn, view: int, after: bytes) -> Iterator[tuple[int, int]]:
     """Yield each (view, pinned version) after the cursor that may show the file, in order."""
     first = keys.U64X2.unpack(after) if after else (-1, 0)
     for one, until in sorted(_lineage(txn, view).items()):
-        for version in txn.present.pins(one):
+        for version in txn.present.stored_pins(one):
             if version <= until and (one, version) > first:
                 yield one, version
 
@@ -250,7 +250,7 @@ class _File:
             clone = self._shard.view(pin.clone)
             if clone is None or clone.root not in above:
                 return None
-            over = clone.dead and not self._shard.pins(pin.clone)
+            over = clone.dead and not self._shard.stored_pins(pin.clone)
             return None if over else Holder(HolderKind.CLONE, "", pin.clone)
         if pin.session:
             return Holder(HolderKind.SESSION, "", pin.session)

@@ -213,7 +213,10 @@ class _Page:
         pins = self._source.pins(view)
         first, behind = bisect_left(pins, born), bisect_left(pins, death)
         within = (view, pins[first], pins[behind - 1]) if first < behind else None
-        return Use(is_restored=born <= self._guards.restored_version, pins=within)
+        in_history = any(born <= one < death for one in self._source.moments(view))
+        return Use(
+            is_restored=born <= self._guards.restored_version, pins=within, in_history=in_history
+        )
 
     @cached_property
     def _guards(self) -> Guards:

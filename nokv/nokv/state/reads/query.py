@@ -52,6 +52,7 @@ from nokv.state.reads import (
     list_views,
     log,
     merging,
+    moments,
     route,
 )
 from nokv.state.reads.ancestors import Ancestor
@@ -77,11 +78,12 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
+from nokv.state.tree.moment_access import MomentSource, has_still, need_still
 from nokv.state.tree.permissions import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, leads_to, resolve, resolve_parent
 from nokv.state.tree.snapshot_access import visit
-from nokv.state.tree.token_cover import Above, cover_of
+from nokv.state.tree.token_cover import ANCESTOR, Above, cover_of
 from nokv.types.copies import GetQuota
 from nokv.types.damage import ListDamaged
 from nokv.types.delegations import GetDelegation
@@ -158,12 +160,21 @@ def _answer(txn: Txn, caller: Caller, request: Read) -> ReadValue:
         if not 0 < version < PRESENT:
             message = f"no version {version}"
             raise VersionNotPinned(message)
+        if version in txn.moment_versions:
+            past = MomentSource(txn.present, caller, version)
+            shown: ReadValue = handler(past, caller, request)
+            return moments.without_hashes(past, caller, shown)
         source = visit(txn.present, caller, at.view, version)
     answer: ReadValue = handler(source, caller, request)
     return answer
 
 
 # ---------------------------------------------------------------- inodes
+
+
+def _need(source: Source, found: Found, caller: Caller, mask: int) -> None:
+    need(found.inode, caller, mask)
+    need_still(source, (found.view, found.ino), mask)
 
 
 def _attr(found: Found) -> AttrReply:
@@ -184,7 +195,7 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     if request.path is not None:
         check_at(request.path)
     parent = resolve_parent(source, caller, READER, request.parent)
-    need(parent.inode, caller, X)
+    _need(source, parent, caller, X)
     view = parent.view
     value = source.get(_DENTRY, keys.dentry(view, parent.ino, request.name))
     checked = request.path if value is None or request.map_bytes else None
@@ -200,7 +211,7 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     if not request.map_bytes or attr.mode >> 12 != FileType.REGULAR:
         return AttrReply(attr, moved=moved, hole_bytes=hole_bytes)
     inode = need_inode(source, attr.view, attr.inode)
-    access = permissions(inode, caller)
+    access = has_still(source, (attr.view, attr.inode), permissions(inode, caller))
     chunks = whole_map(source, attr, request) if access & R and not moved else None
     return AttrReply(attr, access, chunks, moved, hole_bytes)
 
@@ -219,7 +230,7 @@ def _access(source: Source, caller: Caller, request: Access) -> AttrReply:
         message = f"access mask {request.mask}"
         raise InvalidArgument(message)
     found = resolve(source, caller, READER, request.at)
-    need(found.inode, caller, request.mask)
+    _need(source, found, caller, request.mask)
     cover = cover_of(source, caller) if request.mask & W else None
     if cover is not None and not cover.may_write(found.view):
         raise outside(request.at)
@@ -231,12 +242,15 @@ def _read_link(source: Source, caller: Caller, request: ReadLink) -> BytesReply:
     if not is_symlink(found.inode):
         message = "not a symbolic link"
         raise InvalidArgument(message)
+    need_still(source, (found.view, found.ino), 0)
     return BytesReply(found.inode.target)
 
 
 def _get_usage(source: Source, caller: Caller, request: GetUsage) -> UsageReply:
     found = resolve_parent(source, caller, READER, request.at)
     need_countable(found.inode, caller)
+    if type(source) is MomentSource:
+        _need(source, found, caller, R | X)
     usage = load_usage(source, found.view, found.ino)
     hidden = reserved_in(source, found.view, found.ino)
     if hidden is None:
@@ -256,19 +270,21 @@ def _read_dir(source: Source, caller: Caller, request: ReadDir) -> DirPage:
         message = f"a cursor of {len(request.after)} bytes"
         raise NameTooLong(message)
     found = resolve_parent(source, caller, READER, request.at)
-    need(found.inode, caller, R)
+    _need(source, found, caller, R)
     prefix = keys.inode(found.view, found.ino)
     shard, version = shard_of(source), source.at_version
     rows, cut = page_of_entries(shard, caller, prefix, request.after, request.limit, version)
     hidden = NAME if reserved_in(source, found.view, found.ino) is not None else b""
-    is_closed = caller.grant is not None and not may(found.inode, caller, X)
+    is_closed = caller.grant is not None and not (
+        may(found.inode, caller, X) and has_still(source, (found.view, found.ino), X)
+    )
     holes = Holes(source) if request.plus and not is_closed else None
     entries = tuple(
         _entry(source, found.view, key[16:], value, holes)
         for key, value in rows
         if key[16:] != hidden
     )
-    if request.for_s3 and found.inode.nlink > 2:
+    if request.for_s3 and found.inode.nlink > 2 and type(source) is not MomentSource:
         entries = tuple(_with_keys(source, caller, one) for one in entries)
     last = rows[-1][0] if rows else None
     after = request.after if last is None else last[16:]
@@ -292,6 +308,8 @@ def _entry(source: Source, view: int, name: bytes, value: bytes, holes: Holes | 
     shown, ino = enter(view, dentry)
     if holes is None:
         return DirEntry(name, ino, dentry.file_type, shown)
+    if shown != view and type(source) is MomentSource and not source.shows(shown):
+        return DirEntry(name, ino, dentry.file_type, shown, make_attr(shown, ino, ANCESTOR, 0))
     attr = _named(source, view, dentry)
     return DirEntry(name, ino, dentry.file_type, shown, attr, 0, 0, holes.count(attr))
 
@@ -325,7 +343,7 @@ def _get_xattr(source: Source, caller: Caller, request: GetXattr) -> BytesReply:
     if request.name in acl.NAMES:
         return BytesReply(set_acl.shown(found.inode, request.name))
     if request.name.startswith(b"user."):
-        need(found.inode, caller, R)
+        _need(source, found, caller, R)
     value = None
     if _shown(caller, request.name):
         value = source.get(Family.XATTR, keys.xattr(found.view, found.ino, request.name))
@@ -337,6 +355,7 @@ def _get_xattr(source: Source, caller: Caller, request: GetXattr) -> BytesReply:
 
 def _list_xattr(source: Source, caller: Caller, request: ListXattr) -> NamesReply:
     found = resolve(source, caller, READER, request.at)
+    need_still(source, (found.view, found.ino), 0)
     lists = acl.names_of(found.inode)
     if not found.inode.xattr_bytes:
         return NamesReply(lists)
@@ -428,6 +447,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **history.HANDLERS,
     **log.HANDLERS,
     **merging.HANDLERS,
+    **moments.HANDLERS,
     **gc.HANDLERS,
     **holds.HANDLERS,
     **list_views.HANDLERS,

@@ -79,6 +79,11 @@ STREAMING = b"streaming"
 KEEP = b"keep"
 AFTER_COPY_PREFIX = b"after-copy/"
 ENDED_PIN_PREFIX = b"ended-pin/"
+MOMENTS = b"moments"
+MOMENT_HOLD_PREFIX = b"moment-hold/"
+GRAVE_PREFIX = b"grave/"
+BURIED_PREFIX = b"buried/"
+GRANTED_PREFIX = b"granted/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -123,6 +128,26 @@ def body_range(view: int, ino: int, body: int) -> tuple[bytes, bytes]:
 def ended_pin(view: int, version: int) -> bytes:
     """Return the key of the row with the version and time at which a pin was deleted."""
     return ENDED_PIN_PREFIX + pack2(view, version)
+
+
+def moment_hold(session_id: int, hold: int) -> bytes:
+    """Return the META key of a session's hold. Its value is the moment and the view."""
+    return MOMENT_HOLD_PREFIX + pack2(session_id, hold)
+
+
+def grave(view: int, ino: int) -> bytes:
+    """Return the META key of a grave."""
+    return GRAVE_PREFIX + pack2(view, ino)
+
+
+def buried(view: int, version: int, ino: int) -> bytes:
+    """Return the META key that lists a grave by its version."""
+    return BURIED_PREFIX + U64X3.pack(view, version, ino)
+
+
+def granted(number: int) -> bytes:
+    """Return the META key of the version of a scope's last `MakeScope`, in a further shard."""
+    return GRANTED_PREFIX + pack(number)
 
 
 def backlink(view: int, ino: int, directory: int) -> bytes:

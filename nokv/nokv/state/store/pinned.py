@@ -70,7 +70,15 @@ class Shard(Levels, Source, Protocol):
     """Cached results of path walks, valid until a command may have changed them."""
 
     def pins(self, view: int) -> tuple[int, ...]:
-        """Return the versions at which the view is pinned, ascending."""
+        """Return the versions at which the view is pinned, including its moments, ascending."""
+        ...
+
+    def stored_pins(self, view: int) -> tuple[int, ...]:
+        """Return those of them that have PIN rows."""
+        ...
+
+    def moments(self, view: int) -> tuple[int, ...]:
+        """Return those of them that are moments."""
         ...
 
     def pin_count(self, view: int) -> int:

@@ -15,9 +15,16 @@ from typing import Annotated, ClassVar, TypeVar
 import msgspec
 from xxhash import xxh3_64_digest
 
-from nokv.types.formats import CHUNK_SUM_FORMAT, FIRST_STATE_FORMAT, OWN_CHANGES_FORMAT, since
+from nokv.types.formats import (
+    CHUNK_SUM_FORMAT,
+    FIRST_STATE_FORMAT,
+    HISTORY_FORMAT,
+    OWN_CHANGES_FORMAT,
+    since,
+)
 from nokv.types.logs import FullRecord
 from nokv.types.merges import Region
+from nokv.types.moments import HOUR_NS, MINUTE_NS
 from nokv.types.sources import Source
 from nokv.types.tokens import Token, TokenLimits
 from nokv.types.values import Lease, StoredChunk, StoredObject, Strict, Volume
@@ -254,6 +261,55 @@ class View(Strict, frozen=True):
     line: Annotated[int, since(19)] = 0
     """The first of the views that it continues, as a replacement or in a copy of a directory above;
     0 if that is itself."""
+    floor: Annotated[int, since(HISTORY_FORMAT)] = 0
+    """It has no moments below this version. Never falls."""
+    has_history: Annotated[bool, since(HISTORY_FORMAT)] = True
+    arrived: Annotated[int, since(HISTORY_FORMAT)] = 0
+    """Version of its last move to another directory, except the trash."""
+    trashed_from: Annotated[tuple[int, int, bytes] | None, since(HISTORY_FORMAT)] = None
+    """Its earlier `holder`, if that is a trash now."""
+
+
+class StoredMoment(Strict, frozen=True):
+    """A version that pins all views without a PIN row."""
+
+    SINCE: ClassVar[int] = HISTORY_FORMAT
+
+    version: int
+    wall_ns: int
+    cluster_ns: int
+    until_ns: int | None = None
+    """Cluster time at which the next one was recorded."""
+
+
+class Moments(Strict, frozen=True):
+    """The history of a shard. Key META (b"moments")."""
+
+    SINCE: ClassVar[int] = HISTORY_FORMAT
+
+    is_on: bool = False
+    minute_ns: int = MINUTE_NS
+    hour_ns: int = HOUR_NS
+    kept: tuple[StoredMoment, ...] = ()
+    """Oldest first."""
+    next_inode: int = 0
+    """No moment has inodes from this number on."""
+    is_outdated: bool = False
+    """Some view lacks the newest moment, so another one is due even if no file changes."""
+
+
+class Grave(Strict, frozen=True):
+    """The last rights of a removed inode. Key META (b"grave/", view, inode)."""
+
+    SINCE: ClassVar[int] = HISTORY_FORMAT
+
+    version: int
+    mode: int
+    uid: int
+    gid: int
+    acls: Acls | None
+    place: tuple[int, bytes] | None
+    """Its last directory and name; None if all moments show these."""
 
 
 class TrashEntry(Strict, frozen=True):
@@ -565,7 +621,7 @@ class Job(Strict, frozen=True):
     view: int
     a: int
     """ORPHAN: the directory or file. UNPIN: the pin's version. TRIM: the session. VIEW: the version
-    at which it died. BACKUP, LOG: its number."""
+    at which it died. BACKUP, LOG: its number. MOMENT: its version; `view` is the next one."""
     b: int = 0
     """ORPHAN: the version at which it was detached."""
     pin: tuple[int, int] = (0, 0)
@@ -682,6 +738,8 @@ decode_view = msgspec.msgpack.Decoder(View).decode
 decode_delegation = msgspec.msgpack.Decoder(Delegation).decode
 decode_pin = msgspec.msgpack.Decoder(Pin).decode
 decode_session = msgspec.msgpack.Decoder(Session).decode
+decode_moments = msgspec.msgpack.Decoder(Moments).decode
+decode_grave = msgspec.msgpack.Decoder(Grave).decode
 decode_kept = msgspec.msgpack.Decoder(Kept).decode
 decode_drop = msgspec.msgpack.Decoder(Drop).decode
 decode_job = msgspec.msgpack.Decoder(Job).decode

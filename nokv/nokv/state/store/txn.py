@@ -7,6 +7,8 @@ of the entry, the overlay is written to the store in key order.
 A changed record goes to history if a pin of its view still shows it: the newest pin below the
 version of the change must be at or above the record's birth. The record is indexed under that pin,
 so that deleting the pin finds exactly the records that only this pin kept.
+
+A moment counts as a pin of each view that has it, except for TOUCHED rows, limits and `readable`.
 """
 
 from __future__ import annotations
@@ -29,11 +31,13 @@ from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import (
     BORN_BYTES,
     Counters,
+    Moments,
     Pin,
     Snapshot,
     View,
     Writer,
     born_of,
+    decode_moments,
     decode_pin,
     decode_snapshot,
     decode_view,
@@ -83,6 +87,8 @@ class Present:
         self.walks = txn.walks
         self.view = txn.view
         self.pins = txn.pins
+        self.stored_pins = txn.stored_pins
+        self.moments = txn.moments
         self.pin_count = txn.pin_count
         self.readable = txn.readable
         self.snapshot_at = txn.snapshot_at
@@ -147,6 +153,10 @@ class Txn:
 
     at_version = PRESENT
     top = None
+    history: Moments
+    moment_versions: tuple[int, ...]
+    _with_moments: dict[int, tuple[int, ...]]
+    """Cached results of `pins`."""
 
     def __init__(
         self, kv: KV, counters: Counters, on_work: Callable[[], None] = lambda: None
@@ -206,6 +216,7 @@ class Txn:
 
     def _load(self, kv: KV) -> None:
         self._load_pins(kv)
+        self._load_history()
         self._load_snapshots()
         for key, value in kv.scan(Family.VIEW, b"", b"\xff" * 9):
             self._note_view(int.from_bytes(key, "big"), decode_view(value))
@@ -254,15 +265,19 @@ class Txn:
     def abort(self) -> None:
         """Drop the command's writes. The caller restores the counters."""
         if self._own_views:
+            self._with_moments.clear()
             self._own_views.clear()
             # The numbers of its views will be used again.
             self.shown.clear()
             self._replanted = True
             self._branched = bool(self._branches)
         self.walks.clear()
+        has_set_history = keys.MOMENTS in self._own[Family.META]
         for family in compress(_NUMBERS, self._own):
             self._own[family].clear()
             self._own_order[family].clear()
+        if has_set_history:
+            self._load_history()
         if self._has_renamed:
             self._load_snapshots()
             self._has_renamed = False
@@ -403,7 +418,7 @@ class Txn:
 
     def put(self, family: Family, key: bytes, body: bytes) -> None:
         """Write a record, born with the running version. A pinned old value goes to history."""
-        if self._pins:
+        if self._pins or self.moment_versions:
             self._retire(family, key, self.version)
         if not key.startswith(LIVE):
             self._mark_changed(key)
@@ -433,7 +448,7 @@ class Txn:
         If the origin shows the key, a whiteout replaces the record. With `death`, this is only
         necessary for inodes, because nothing except a handle leads to a reaped record.
         """
-        if self._pins:
+        if self._pins or self.moment_versions:
             # A reaped record was noted as changed when its tree was detached.
             at = self.version if death is None else death
             self._retire(family, key, at, touch=death is None)
@@ -445,7 +460,7 @@ class Txn:
 
     def delete_unpinned(self, family: Family, gone: list[bytes]) -> None:
         """Delete records of the live tree, which has no pins, with the same result as `delete`."""
-        assert ROOT_VIEW not in self._pins, "what a pin shows goes to history"
+        assert not self.pins(ROOT_VIEW), "what a pin shows goes to history"
         self._own[family].update(dict.fromkeys(gone))
 
     def forget(self, family: Family, key: bytes, *, death: int) -> None:
@@ -492,7 +507,7 @@ class Txn:
 
     def _retire(self, family: Family, key: bytes, death: int, *, touch: bool = True) -> None:
         view = int.from_bytes(key[: keys.VIEW_BYTES], "big")
-        pins = self._pins.get(view)
+        pins = self._with_moments.get(view) or self.pins(view)
         if not pins:
             return
         below = bisect_left(pins, death)
@@ -501,22 +516,56 @@ class Txn:
         newest = pins[below - 1]
         old = self.own(family, key)
         born = None if old is None else born_of(old)
-        if touch and family is _INODE and (born is None or born <= newest):
-            self._own[Family.TOUCHED][keys.touched(newest, family, key)] = b""
+        if touch and family is _INODE and (stored := self._pins.get(view)) and stored[0] < death:
+            since = stored[bisect_left(stored, death) - 1]
+            if born is None or born <= since:
+                self._own[Family.TOUCHED][keys.touched(since, family, key)] = b""
         if old is not None and born is not None and born <= newest:
             assert born < death, "a record dies after its birth"
             self.keep(family, key, old, death)
             self._own[Family.RECLAIM][keys.reclaim(newest, born, family, key, death)] = b""
 
+    # ------------------------------------------------------------------ moments
+
+    def moments(self, view: int) -> tuple[int, ...]:
+        """Return the moments of a view, ascending: those of its life, from its floor on."""
+        record, versions = self.view(view), self.moment_versions
+        if record is None or not record.has_history:
+            return ()
+        first = bisect_left(versions, max(record.created, record.floor))
+        return versions[first : bisect_left(versions, record.dead or PRESENT)]
+
+    def set_history(self, history: Moments) -> None:
+        """Write the moments of the shard."""
+        self.set_row(Family.META, keys.MOMENTS, self.encode(history))
+        self._load_history()
+
+    def _load_history(self) -> None:
+        row = self.own(Family.META, keys.MOMENTS)
+        self.history = Moments() if row is None else decode_moments(row)
+        self.moment_versions = tuple(one.version for one in self.history.kept)
+        self._with_moments = {}
+
     # ------------------------------------------------------------------ pins
 
     def pins(self, view: int) -> tuple[int, ...]:
-        """Return the versions at which the view is pinned, ascending and without duplicates."""
+        """Return the versions at which the view is pinned, including its moments, ascending."""
+        if not self.moment_versions:
+            return self._pins.get(view, ())
+        found = self._with_moments.get(view)
+        if found is None:
+            found = tuple(sorted(self.stored_pins(view) + self.moments(view)))
+            if found:
+                self._with_moments[view] = found
+        return found
+
+    def stored_pins(self, view: int) -> tuple[int, ...]:
+        """Return the versions of the view's PIN rows, ascending and without duplicates."""
         return self._pins.get(view, ())
 
     def readable(self, view: int, version: int) -> bool:
         """Whether a pin holds the view at the version, and its lease has not ended."""
-        if version not in self.pins(view):
+        if version not in self.stored_pins(view):
             return False
         if not self.counters.leased_snapshots:
             return True
@@ -527,7 +576,7 @@ class Txn:
 
     def pinned_within(self, view: int, born: int, death: int) -> bool:
         """Whether a pin of the view lies in [born, death)."""
-        pins = self._pins.get(view, ())
+        pins = self.pins(view)
         at = bisect_left(pins, born)
         return at < len(pins) and pins[at] < death
 
@@ -571,6 +620,7 @@ class Txn:
 
     def _count_pin(self, view: int, version: int, pin: Pin, change: int) -> None:
         """Update the cached pins after a PIN row was written (1) or deleted (-1)."""
+        self._with_moments.pop(view, None)
         if pin == BACKUP_PIN and (left := self._backup_pins.pop(view, 0) + change):
             self._backup_pins[view] = left
         count = self._pin_counts.pop(view, 0) + change
@@ -644,6 +694,9 @@ class Txn:
     def set_view(self, number: int, view: View) -> None:
         """Write a view's record."""
         self.set_row(Family.VIEW, keys.pack(number), self.encode(view))
+        old = self.view(number)
+        if old is None or (old.floor, old.dead) != (view.floor, view.dead):
+            self._with_moments.pop(number, None)
         self._own_views[number] = view
         if view.origin is not None:
             self._branched = True

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from nokv.errors import ResultTooLarge
 from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import Context, above, ancestors_of, is_directory, names_inside, root_of
-from nokv.state.store import keys
+from nokv.state.store import graves, keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, body_of, decode_count
@@ -200,6 +200,7 @@ def destroy(ctx: Context, view: int, ino: int, inode: Inode, *, death: int | Non
     if is_directory(inode):
         ctx.settle_usage()
         end_log(ctx, view, ino)
+    graves.note(ctx.txn, view, ino, inode)
     drop_body(ctx, view, ino, inode, death=death)
     end_inode_locks(ctx, view, ino)
     key = keys.inode(view, ino)

@@ -54,6 +54,7 @@ from nokv.state.store.records import (
     decode_inode,
     decode_trash_entry,
 )
+from nokv.state.tree.moment_access import MomentSource, need_still
 from nokv.state.tree.parents import home
 from nokv.state.tree.path_cache import Trail
 from nokv.state.tree.permissions import X, as_owner, may
@@ -105,6 +106,8 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
         _check_tree(source, caller, session_id, at, inode, root)
     if cover is not None and not in_trash and source.at_version == PRESENT:
         _check_way(source, caller, cover, (view, ino), inode)
+    if type(source) is MomentSource:
+        source.need_way((view, ino), inode)
     if at.path:
         view, ino, value = _walk(source, caller, at, root, value, cover)
         inode = decode_inode(value[BORN_BYTES:])
@@ -221,6 +224,7 @@ def _walk(
         if inode.mode & S_IFMT != DIRECTORY or not may(inode, caller, X):
             raise _unsearchable(at, inode, caller, name)
         directory = view, ino
+        need_still(source, directory, X)
         if name == b"..":
             _check_up(source, at, directory, top, todo)
             view, ino = _up(source, view, ino, inode, root, entered)
@@ -296,6 +300,8 @@ def _check_up(
     """Raise an error if `..` leads out of the top of the address, the snapshot or this shard."""
     if directory == top:
         raise _outside_root(at)
+    if type(source) is MomentSource:
+        source.need_way(directory, need_inode(source, *directory), as_stranger=True)
     if source.top is not None and source.top.is_closed and directory == source.top.place:
         raise _outside(at)
     if source.number and _directory_of(source, *directory) == (ROOT_VIEW, ROOT_INODE):
@@ -408,6 +414,8 @@ def _step(
         raise _missing(at, name)
     dentry = decode_dentry(body_of(value))
     if dentry.view is not None:
+        if type(source) is MomentSource:  # the view may no longer exist
+            source.enter(dentry.view)
         _need_here(source, at, dentry.view, todo)
     return enter(view, dentry)
 

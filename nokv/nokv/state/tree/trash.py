@@ -27,7 +27,7 @@ from nokv.state.context import (
     need_inode,
     view_of,
 )
-from nokv.state.store import keys
+from nokv.state.store import graves, keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
@@ -168,6 +168,8 @@ def put_entry(
     The caller has already removed the name and subtracted its usage.
     """
     trash, name = ctx.version, name_of(ctx.version)
+    if dentry.view is None:
+        graves.note(ctx.txn, view, dentry.inode, replace(inode, parent=directory, name=record.name))
     hidden = _hidden(ctx, view)
     before = need_inode(ctx.txn, view, hidden)
     after = touch_directory(ctx, view, hidden, before, children=1, nlink=int(is_directory(inode)))

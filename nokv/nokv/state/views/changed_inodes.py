@@ -61,7 +61,7 @@ class Span:
         self.diverged = a[:common] + b[:at]
         """(view, version) of the views that only one state uses. Their own records can be
         differences."""
-        if self.low < self.high and self.low not in shard.pins(view):
+        if self.low < self.high and self.low not in shard.stored_pins(view):
             message = f"view {view} is not pinned at version {self.low}"
             raise VersionNotPinned(message)
 

@@ -25,7 +25,7 @@ from nokv.state.context import (
     root_of,
     view_of,
 )
-from nokv.state.store import keys
+from nokv.state.store import graves, keys
 from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
@@ -37,6 +37,7 @@ from nokv.state.views.pins import add_pin
 from nokv.state.views.snapshots import Subject
 from nokv.types.formats import (
     FREE_ERROR_TEXT_FORMAT,
+    HISTORY_FORMAT,
     INHERITING_FORMAT,
     LASTING_TRASH_FORMAT,
 )
@@ -221,6 +222,13 @@ def move_graft(ctx: Context, number: int, directory: int, name: bytes) -> None:
     assert record.holder is not None, f"view {number} has no entry"
     view = record.holder[0]
     _forget_graft(ctx, number, record)
+    if ctx.counters.format >= HISTORY_FORMAT:
+        before = record.trashed_from or record.holder
+        if directory == view_of(ctx.txn, view).trash:
+            record = msgspec.structs.replace(record, trashed_from=before)
+        else:
+            arrived = record.arrived if directory == before[1] else ctx.version
+            record = msgspec.structs.replace(record, arrived=arrived, trashed_from=None)
     ctx.store_view(number, msgspec.structs.replace(record, holder=(view, directory, name)))
     ctx.txn.set_row(Family.META, keys.graft(view, directory, name), keys.pack(number))
 
@@ -303,6 +311,8 @@ def plan_copy(
     number, source = _plan(ctx, shown.view, shown.version), view_of(ctx.txn, shown.view)
     inherits = ctx.counters.format >= INHERITING_FORMAT
     marked = set(incomplete_in(ctx.txn, shown) if inherits or moved else ())
+    continues = moved or identity is not None
+    before = source if identity is None else view_of(ctx.txn, replaces or holder[0])
     outer = View(
         shown.ino,
         ctx.version,
@@ -318,6 +328,7 @@ def plan_copy(
         incomplete=shown.view in marked and (inherits or shown.ino == source.root),
         line=line_of(ctx.txn, replaces) if inherits and replaces else 0,
         token=ctx.caller.token,
+        has_history=before.has_history or not continues,
     )
     copies = {shown.view: number}
     views = [(number, outer)]
@@ -337,6 +348,7 @@ def plan_copy(
             maker=source.maker,
             incomplete=one.view in marked,
             line=line_of(ctx.txn, one.view) if inherits else 0,
+            has_history=source.has_history or not continues,
         )
         views.append((inner, record))
     return Copy(number, tuple(views))
@@ -384,6 +396,7 @@ def detach_tree(
     if death is None and is_directory(inode):
         kill_below(ctx, view, ino)
     ended = ctx.version if death is None else death
+    graves.note(ctx.txn, view, ino, inode)
     orphan = msgspec.structs.replace(inode, parent=0, stage=0, name=b"")
     ctx.store_inode(view, ino, orphan)
     ctx.add_job(JOB_ORPHAN, view, ino, ended)
@@ -501,9 +514,12 @@ def end_view(ctx: Context, number: int) -> None:
     families = (Family.HISTORY, *VERSIONED)
     if any(True for family in families for _ in ctx.txn.own_scan(family, start, end)):
         return
+    if any(graves.unneeded(ctx.txn, number)):
+        return
     release_origin(ctx, number, record)
     if record.scope and ctx.txn.get(Family.META, keys.scope(record.scope)) == keys.pack(number):
         ctx.txn.delete_row(Family.META, keys.scope(record.scope))
+        ctx.txn.delete_row(Family.META, keys.granted(record.scope))
     ctx.txn.delete_view(number)
 
 

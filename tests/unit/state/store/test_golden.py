@@ -92,6 +92,9 @@ RECORDS: dict[str, msgspec.Struct] = {
         0, 5, 2, 3, 4, 5, (OBJECT,), b"history", (3,), size_bytes=6, pins=(7, 8)
     ),
     "kept": Kept(1, 2),
+    "moment": records.StoredMoment(1, 2, 3, 4),
+    "moments": records.Moments(True, 1, 2, (records.StoredMoment(3, 4, 5),), 6, True),
+    "grave": records.Grave(1, 0o100600, 2, 3, None, (4, b"name")),
     "pack": PackRecord(1, b"\x05\x01", b"\x06" * 8),
     "job": Job(1, 0, 5, 6),
     "drop with births": Drop(0, 5, 2, 3, 4, 5, (OBJECT,), b"history", (3,), size_bytes=7),

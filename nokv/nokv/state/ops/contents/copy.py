@@ -46,6 +46,7 @@ from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.directories import Directory, searchable
 from nokv.state.tree.inodes import add_size, with_xattr
+from nokv.state.tree.moment_access import MomentSource, need_still
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
@@ -137,13 +138,16 @@ class _Body(msgspec.Struct, frozen=True):
 def _open(ctx: Context, at: At, version: int) -> _Body:
     """Return the file to copy. Raises VersionNotPinned, IsADirectory, NotSupported and others."""
     source: Source = ctx.txn
-    if version and ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT:
+    if version in ctx.txn.moment_versions:
+        source = MomentSource(ctx.txn, ctx.caller, version)
+    elif version and ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT:
         source = visit(ctx.txn, ctx.caller, at.view, version)
     elif version:
         source = PinnedSource(ctx.txn, version)
     found = resolve(source, ctx.caller, 0 if version else ctx.source_session(at), at)
     need_regular(found.inode, at)
     permissions.need(found.inode, ctx.caller, permissions.R)
+    need_still(source, (found.view, found.ino), permissions.R)
     return _Body(source, found)
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from itertools import islice
 
+from msgspec.structs import replace
+
 from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import (
     JOB_BACKUP,
     JOB_FLAGS,
     JOB_LOG,
+    JOB_MOMENT,
     JOB_ORPHAN,
     JOB_TRIM,
     JOB_UNPIN,
@@ -19,7 +22,7 @@ from nokv.state.context import (
 )
 from nokv.state.ops.backup import unpin
 from nokv.state.ops.gc.reap_views import reap_inherited, reap_view
-from nokv.state.store import flag_index, keys
+from nokv.state.store import flag_index, graves, keys
 from nokv.state.store.branches import LIVE, Row
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
@@ -41,6 +44,9 @@ from nokv.types.values import ROOT_VIEW, FileType
 
 SCANNED_PER_RECORD = 16
 """Reading this many records for the index of flags counts as one record of a step."""
+
+RECORDS_PER_VIEW = 2
+"""Looking at a view for an ended moment counts as this many records of a step."""
 
 _END = 2**64 - 1
 _INODE = Family.INODE
@@ -82,6 +88,8 @@ def _step(ctx: Context, key: bytes, job: Job, limit: int) -> tuple[int, bool]:
         if finished:
             ctx.view_may_end(job.view)
         return done, finished
+    if job.kind == JOB_MOMENT:
+        return _end_moment(ctx, key, job, limit)
     if job.kind == JOB_VIEW:
         return reap_view(ctx, job, limit)
     if job.kind == JOB_BACKUP:
@@ -187,6 +195,21 @@ def _end_name(ctx: Context, view: int, directory: int, dentry: Dentry, death: in
 # ---------------------------------------------------------------- history of deleted pins
 
 
+def _end_moment(ctx: Context, key: bytes, job: Job, limit: int) -> tuple[int, bool]:
+    """Reclaim what only a moment kept, view by view."""
+    rows = ctx.txn.scan(Family.VIEW, keys.pack(job.view), b"\xff" * 9)
+    done = 0
+    for view in [int.from_bytes(row) for row, _ in islice(rows, limit)]:
+        count, finished = _unpin(ctx, replace(job, view=view), limit - done)
+        if finished and not ctx.txn.pins(view):
+            ctx.view_may_end(view)
+        done += count + RECORDS_PER_VIEW
+        if done >= limit:
+            ctx.txn.set_row(Family.META, key, ctx.txn.encode(replace(job, view=view + finished)))
+            return limit, False
+    return done, True
+
+
 def _unpin(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
     """Reclaim the history that only the deleted pin at version `job.a` kept.
 
@@ -214,11 +237,11 @@ def _unpin(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
         if done == limit:
             return done, False
         bucket += 1
-    if before < 0:
-        done += _forget_touched(ctx, view, after, limit - done)
-        if done == limit:
-            return done, False
-    return done, True
+    oldest = min(ctx.txn.stored_pins(view), default=_END)
+    if oldest > version:
+        done += _forget_touched(ctx, view, oldest, limit - done)
+    done += graves.trim(ctx.txn, view, limit - done)
+    return done, done < limit
 
 
 def _reclaim_bucket(ctx: Context, start: bytes, bucket: bytes, newest: int, limit: int) -> int:

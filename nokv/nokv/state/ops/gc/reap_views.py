@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import Context, is_directory, view_of
-from nokv.state.store import flag_index, keys
+from nokv.state.store import flag_index, graves, keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
     Inode,
@@ -186,6 +186,7 @@ def reap_view(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
 
 def _end_inode(ctx: Context, key: bytes, inode: Inode, death: int) -> None:
     view, ino = keys.U64X2.unpack(key)
+    graves.note(ctx.txn, view, ino, inode)
     drop_body(ctx, view, ino, inode, death=death)
     ctx.txn.parents.pop((view, ino), None)
     ctx.counters.files -= 1

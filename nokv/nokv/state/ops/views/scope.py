@@ -42,6 +42,7 @@ from nokv.state.views.snapshot_roots import move_tracks
 from nokv.state.views.snapshots import is_over, snapshots_of
 from nokv.state.views.touched import is_inside
 from nokv.types.events import EventKind
+from nokv.types.formats import HISTORY_FORMAT
 from nokv.types.limits import PAGE_MAX
 from nokv.types.tokens import FindScopes, MakeScope, ScopeMade, ScopesReply
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, Caller, Scope, ScopeKind
@@ -108,6 +109,8 @@ def make_scope(ctx: Context, op: MakeScope) -> ScopeMade:
             message, printable_at(op.at), hint=hint or "nokv workspace convert PATH"
         )
     scope = view_of(ctx.txn, view).scope or view
+    if ctx.counters.shard and ctx.counters.format >= HISTORY_FORMAT:
+        ctx.txn.set_row(Family.META, keys.granted(scope), keys.pack(ctx.version))
     _assign(ctx, scope, view)
     return ScopeMade(scope)
 
