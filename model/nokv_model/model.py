@@ -10,6 +10,7 @@ from nokv.errors import Delegated, DryRunPassed, InvalidArgument, NokvError, Too
 from nokv.types import commands as c
 from nokv.types import delegations as d
 from nokv.types import locks as k
+from nokv.types import moments as m
 from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
@@ -39,6 +40,7 @@ from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
 from nokv_model import reads
+from nokv_model.core import moment_access
 from nokv_model.core.sessions import Results, admit
 from nokv_model.core.state import Restored, State
 from nokv_model.core.step import Choices, Step
@@ -54,6 +56,7 @@ from nokv_model.ops import (
     logs,
     merge_steps,
     merging,
+    moments,
     names,
     place_on_shard,
     pruning,
@@ -102,6 +105,12 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     SetKmsKey: sessions_maintenance.set_kms_key,
     SetMountCaches: sessions_maintenance.set_mount_caches,
     SetStreaming: sessions_maintenance.set_streaming,
+    m.SetHistory: moments.set_history,
+    m.RecordMoment: moments.record,
+    m.TrimMoments: moments.trim,
+    m.HoldMoment: moments.hold,
+    m.ReleaseMoment: moments.release,
+    m.ChangeHistory: moments.change,
     SetKeep: sessions_maintenance.set_keep,
     AfterCopy: sessions_maintenance.after_copy,
     ForgetPins: sessions_maintenance.forget_pins,
@@ -301,6 +310,7 @@ class Model:
             check_predicates(step, command.predicates)
             self.version += isinstance(op, v.Clone) and op.keep_base
             value: ResultValue = _run(step, op)
+            self.version += isinstance(op, m.RecordMoment)
             quotas.require_room(step, step.limited)
             return value
         if not op.ops:
@@ -362,3 +372,5 @@ def _run(step: Step, op: c.Op | c.InnerOp | c.MergeStep) -> Any:  # noqa: ANN401
 def _note_inodes(step: Step) -> None:
     new = step.forest.inodes.keys() - step.state.appeared.keys()
     step.state.appeared |= dict.fromkeys(new, step.version)
+    moments.note_views(step.state)
+    moment_access.remember(step.state)

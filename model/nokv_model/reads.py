@@ -15,6 +15,7 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
     Stale,
+    VersionNotPinned,
 )
 from nokv.types import locks as k
 from nokv.types import reads as r
@@ -38,6 +39,7 @@ from nokv.types.limits import (
     SUM_BYTES,
 )
 from nokv.types.logs import FindMerge, ReadLog
+from nokv.types.moments import GetHistorySetting, HistorySetting
 from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, ListSources, SourcesReply
@@ -56,7 +58,7 @@ from nokv.types.values import (
     StoredObject,
 )
 from nokv.types.write_back import GetWriteBack
-from nokv_model.core import access, acls
+from nokv_model.core import access, acls, moment_access
 from nokv_model.core.access import R, Resolver, X, check_name
 from nokv_model.core.body import Content, window
 from nokv_model.core.sessions import Session
@@ -108,6 +110,10 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return _session(state, read.session).reply()
         case r.ListSessions():
             return _sessions(state, cluster_ns, read)
+        case GetHistorySetting():
+            return HistorySetting(
+                state.history.is_on, state.history.minute_ns, state.history.hour_ns
+            )
         case r.GetVolume():
             return _volume(state)
         case v.GetSnapshot():
@@ -165,11 +171,20 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             )
         case r.BodyMaps():
             return _body_maps(state, version, cluster_ns, caller, read)
+    return _at_address(state, cluster_ns, caller, read)
+
+
+def _at_address(state: State, cluster_ns: int, caller: Caller, read: r.Read) -> r.ReadValue:
     at = read.parent if isinstance(read, r.Lookup) else read.at  # type: ignore[union-attr]
     access.check_at(at)
     at_version = getattr(read, "at_version", r.PRESENT)
     forest = forest_at(state, cluster_ns, at.view, at_version)
     resolver = resolver_for(state, caller, forest, at_version)
+    if at_version in state.moments and isinstance(
+        read, r.Lookup | r.ReadDir | r.BodyMap | r.Access
+    ):
+        mask = X if isinstance(read, r.Lookup) else getattr(read, "mask", R)
+        moment_access.require(state, caller, at_version, resolver.resolve(at), mask)
     if isinstance(read, r.Lookup):
         return _lookup(state, resolver, read)
     if isinstance(read, r.BodyMap):
@@ -184,6 +199,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
 
 def _diff(state: State, cluster_ns: int, caller: Caller, read: Diff) -> tuple[DiffRow, ...]:
     def side(at: At, version: int) -> Side:
+        if version in state.moments:
+            raise VersionNotPinned("only reads and copies use moments")
         forest = forest_at(state, cluster_ns, at.view, version)
         resolver = resolver_for(state, caller, forest, version)
         resolver.trash = None

@@ -58,13 +58,16 @@ def compare_pinned(world: World) -> None:
     """Compare each snapshot and pin with the copy that the model took at its creation."""
     state = world.model.state
     seen: set[tuple[int, int]] = set()
-    for version, kept in state.copies(world.cluster_ns):
+    for version, kept in (*state.copies(world.cluster_ns), *state.moment_copies()):
         forest = state.forest_at(version, world.cluster_ns)
         for number in sorted(kept.pinned or ()):
             if (number, version) not in seen:
                 seen.add((number, version))
                 _compare_forest(world, forest, state.root_of(number), version, inside=True)
                 _compare_handles(world, forest, number, version)
+    for view in state.views:
+        want = tuple(version for version, one in state.moments.items() if view in one.views)
+        assert world.machine._txn.moments(view) == want, f"other moments of view {view}"
     for snapshot in state.snapshots.values():
         if not snapshot.is_over(world.cluster_ns):
             forest = state.forest_at(snapshot.version, world.cluster_ns)
@@ -228,7 +231,7 @@ def compare_stored(world: World) -> None:
     bucket = set(state.objects) - world.deleted
     assert bucket == stored, f"objects in the bucket that no record names: {bucket - stored}"
     views = {int.from_bytes(key[:8], "big") for key, _ in world.rows(Family.VIEW)}
-    if views == {ROOT_VIEW} and not list(world.rows(Family.PIN)):
+    if views == {ROOT_VIEW} and not list(world.rows(Family.PIN)) and not state.moments:
         named = state.named_objects(world.cluster_ns)
         assert stored == named, f"records name what nothing shows: {stored - named}"
 

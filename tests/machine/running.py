@@ -10,6 +10,7 @@ from tests.machine.bugs import BUGS
 from tests.machine.careful import CarefulMachine
 from tests.machine.merging import MergeMachine
 from tests.machine.operating import OperatorMachine
+from tests.machine.remembering import HistoryMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.scheduling import ScheduleMachine
 from tests.machine.shrinking import Shrinker, program
@@ -69,6 +70,13 @@ FOCUS = {
     " workspace_create workspace_convert snapshot_renew snapshot_delete stage_swap trash"
     " restore_trash publish_packed repack",
     "scheduled-packs": "publish_packed repack clone snapshot_delete",
+    "moments": "record_moment use_moment end_moments mkdir link unlink rename remove_tree flatten"
+    " publish_replace publish_patch publish_packed lease_uploads repack clone move_tree rollback"
+    " workspace_create workspace_convert snapshot_create snapshot_delete trash restore_trash"
+    " empty_trash remove_view remove_view_with_trash create_backup end_backup restore diff",
+    "moment-rights": "record_moment mkdir create link unlink rename exchange remove_tree chmod"
+    " chown set_list clone rollback workspace_convert trash restore_trash empty_trash remove_view"
+    " stage_swap flatten",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
@@ -80,7 +88,13 @@ class CarefulOperator(OperatorMachine, CarefulMachine):
     """An operator who begins with copies of copies."""
 
 
+class CarefulHistory(HistoryMachine, CarefulOperator):
+    """The same with a history."""
+
+
 MACHINES = {
+    "moments": CarefulHistory,
+    "moment-rights": CarefulHistory,
     "flatten": CarefulMachine,
     "merges": MergeMachine,
     "schedules": ScheduleMachine,

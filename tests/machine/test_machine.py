@@ -11,6 +11,7 @@ from tests.machine.careful import CarefulMachine
 from tests.machine.delegating import delegating
 from tests.machine.limits import FOR_MERGES, small_limits
 from tests.machine.merging import MergeMachine
+from tests.machine.remembering import HistoryMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.running import PLANTED, SEARCHED, focused, run, search
 from tests.machine.shrinking import play
@@ -202,3 +203,13 @@ def test_schedules(seed: int) -> None:
     """Both sides agree on the snapshots that schedules take and delete."""
     run(focused("schedules"), _examples(seed, 6))
     run(focused("scheduled-packs"), _examples(seed, 3))
+
+
+@pytest.mark.long
+@pytest.mark.seeds(1)
+def test_history(seed: int) -> None:
+    """Both sides agree on what moments show, to whom, and on the objects that they keep."""
+    for machine in focused("moments"), focused("moment-rights"), HistoryMachine:
+        run(machine, _examples(seed, 4))
+    run(delegating(HistoryMachine), _examples(seed, 1))
+    run(type("Both", (HistoryMachine, MergeMachine), {}), _examples(seed, 1))

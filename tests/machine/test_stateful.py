@@ -28,6 +28,11 @@ def test_model_and_state_machine_agree():
     drive(OperatorMachine, max_examples=hypothesis.settings.default.max_examples // 2)
 
 
+@pytest.mark.more
+def test_they_agree_on_the_history():
+    drive(focused("moments"), max_examples=hypothesis.settings.default.max_examples // 4)
+
+
 class Noticed(Exception):
     """A check has failed."""
 

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing, importing, origins, orphans, past, planning
+from tests.machine import comparing, importing, moment_rights, origins, orphans, past, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -48,6 +48,7 @@ from nokv.types.gc import ForgetPins, ListEndedPins
 from nokv.types.limits import FILE_BYTES_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
 from nokv.types.merges import GetSides
+from nokv.types.moments import SetHistory
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
 from nokv.types.sources import FindForeign
@@ -454,6 +455,11 @@ class World:
         comparing.compare_pinned(self)
 
     @recorded
+    def check_history_rights(self) -> None:
+        """Check that no user reads at a moment what was closed then, or has been closed since."""
+        moment_rights.compare_rights(self)
+
+    @recorded
     def check_collection(self) -> None:
         """Check that each needed object exists, and that a collector would not get it."""
         comparing.compare_objects(self)
@@ -566,6 +572,8 @@ class World:
         self.check_orphans()
         comparing.compare_stored(self)
         self.check_collection()
+        if self.model.state.history.is_on:
+            self.internal(SetHistory(is_on=False))
         if comparing.remove_views(self):
             self.drain()
             comparing.compare_bare(self)

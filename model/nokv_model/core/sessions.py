@@ -20,6 +20,7 @@ from nokv.types.commands import INTERNAL_OPS, Command, EndBackup, ExpireSession,
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
 from nokv.types.limits import LEASES_MAX, RANGES_PAGE_MAX, RESULT_WINDOW, UPLOAD_WINDOW
+from nokv.types.moments import RecordMoment, SetHistory
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.reads import SessionReply
 from nokv.types.results import Result
@@ -40,6 +41,8 @@ _SESSIONLESS: tuple[type, ...] = (
     EndBackup,
     SetKmsKey,
     SetMountCaches,
+    SetHistory,
+    RecordMoment,
     RevokeCertificate,
     BeginSecretChange,
     FinishSecretChange,

@@ -12,6 +12,7 @@ from nokv.types.certificates import (
 )
 from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.moments import SetHistory
 from nokv.types.reads import BackupRow, Event
 from nokv.types.schedules import Counts
 from nokv.types.shards import ListedShard
@@ -67,6 +68,20 @@ class View:
     """The scope that it is, or was when it ended."""
     first_inode: int = 0
     """Of a copy: lower numbers are older than it."""
+    outer: int | None = None
+    """The view that has its entry, or had it."""
+    has_history: bool = True
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A copy of the whole shard, which was the newest one in a span of cluster time."""
+
+    since_ns: int
+    shown: Forest
+    views: frozenset[int]
+    """Those that can still be read."""
+    until_ns: int | None = None
 
 
 @dataclass(frozen=True)
@@ -279,6 +294,14 @@ class State:
     appeared: dict[Key, int] = field(default_factory=dict)
     """The version at which a view first had an inode with this number."""
 
+    history: SetHistory = field(default_factory=lambda: SetHistory(is_on=False))
+    moments: dict[int, Moment] = field(default_factory=dict)
+    """By version, oldest first."""
+    moment_holds: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    """(session, id) -> (moment, view)."""
+    last: dict[Key, Inode] = field(default_factory=dict)
+    """Each inode as it is, or as it was before its removal."""
+
     mount_caches: bool = False
     kms_key: str | None = None
     damaged: tuple[int, ...] = ()
@@ -329,6 +352,9 @@ class State:
             heirs=dict(self.heirs),
             scopes=dict(self.scopes),
             backups=dict(self.backups),
+            moments=dict(self.moments),
+            moment_holds=dict(self.moment_holds),
+            last=dict(self.last),
         )
 
     def forget(self, before_ns: int) -> None:
@@ -345,6 +371,9 @@ class State:
         }
         held = {key[0] for one in self.snapshots.values() for key in one.shown.inodes}
         held |= {view for view, *_ in (*self.pins, *self.bodies)}
+        seen = set(self.forest.inodes).union(*(one.shown.inodes for one in self.moments.values()))
+        self.last = {key: one for key, one in self.last.items() if key in seen}
+        held |= {view for view, _ in seen}
         self.views = {n: one for n, one in self.views.items() if not one.dead or n in held}
         self.events, self.appeared, self.objects = [], {}, {}
         for session in list(self.sessions.values()):
@@ -415,9 +444,16 @@ class State:
             if not snapshot.is_over(cluster_ns):
                 yield snapshot.version, snapshot.shown
 
+    def moment_copies(self) -> Iterator[tuple[int, Forest]]:
+        """Yield the same for moments, which no backup keeps."""
+        for version, one in self.moments.items():
+            inodes = {key: inode for key, inode in one.shown.inodes.items() if key[0] in one.views}
+            yield version, Forest(inodes, one.shown.staged, one.views)
+
     def _held(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
-        """Yield `copies`, and those of the backups that this cluster can rely on."""
+        """Yield `copies`, and those of moments and of the backups that this cluster can rely on."""
         yield from self.copies(cluster_ns)
+        yield from self.moment_copies()
         for backup in self.backups.values():
             if self.restored is None or backup.row.version >= self.restored.version:
                 yield from backup.copies
@@ -465,7 +501,7 @@ class State:
     def restored_objects(self, cluster_ns: int) -> set[ObjectName]:
         """Return the objects that a restore of this state needs. It ends all sessions."""
         restored = copy.copy(self)
-        restored.sessions, restored.pins, restored.backups = {}, {}, {}
+        restored.sessions, restored.pins, restored.backups, restored.moments = {}, {}, {}, {}
         return restored.named_objects(cluster_ns)
 
     def leased_objects(self) -> set[ObjectName]:

@@ -116,6 +116,7 @@ def restore_volume(step: Step, op: c.RestoreVolume) -> Done:
     state.incomplete.update(state.writers)
     state.writers.clear()
     revoke_all(step)
+    state.moments.clear()
     state.secret_changes = ()
     return Done()
 

@@ -19,7 +19,7 @@ from nokv.types.limits import (
 from nokv.types.results import Published
 from nokv.types.s3 import PROPERTIES
 from nokv.types.values import At, FileType
-from nokv_model.core import access, snapshot_access
+from nokv_model.core import access, moment_access, snapshot_access
 from nokv_model.core.access import FROZEN, R, Resolver, X
 from nokv_model.core.body import Content, cut, merge, window
 from nokv_model.core.snapshot_access import resolver_for
@@ -111,6 +111,7 @@ def _source(step: Step, at: At, version: int) -> Inode:
     inode = resolver.resolve(at)
     access.require_regular(inode)
     access.require(step.caller, inode, R)
+    moment_access.require(step.state, step.caller, version, inode, R)
     return inode
 
 

@@ -102,6 +102,8 @@ def expire_session(step: Step, op: c.ExpireSession) -> Done:
     session.died, session.died_cluster_ns = step.version, step.cluster_ns
     session.leases = ()
     end_unfinished(step, op.target)
+    holds = step.state.moment_holds
+    step.state.moment_holds = {key: one for key, one in holds.items() if key[0] != op.target}
     for table in step.state.locks.values():
         table.end_session(op.target)
     for pin, (owner, _) in list(step.state.pins.items()):

@@ -333,6 +333,9 @@ def clone(step: Step, op: Clone) -> ViewMade:
     root = graft_copy(step, shown, source, version, parent, op.name)
     if isinstance(op, CloneFirst):
         _keep_marks(step.state, root.view)
+        for new in [one for one in step.state.views.values() if one.number >= root.view]:
+            is_on = step.state.views[new.origins[0][0]].has_history
+            step.state.views[new.number] = replace(new, has_history=is_on)
         if not op.snapshot and step.forest.is_shown(source):
             _note_moved(step, root.view)
     elif step.state.format >= MERGE_FORMAT:
@@ -633,6 +636,7 @@ def _copied(
             replaces if top else -1,
             ((origin, version), *step.state.views[origin].origins),
             restorer=step.caller.uid if by_rollback else None,
+            has_history=state.views[origin].has_history or not identity,
             first_inode=step.state.next_inode,
             inherited=None
             if identity

@@ -10,6 +10,8 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from msgspec.structs import astuple
+
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.calls import ask, change, query
 from nokv.client.cluster.core import Core
@@ -17,7 +19,6 @@ from nokv.client.cluster.shipping import flush
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED
-from nokv.client.versions.moments import pass_on_setting
 from nokv.errors import (
     AlreadyExists,
     ChangeRefused,
@@ -35,7 +36,8 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.commands import Create, Rmdir, Unlink
-from nokv.types.formats import SHARDS_FORMAT
+from nokv.types.formats import HISTORY_FORMAT, SHARDS_FORMAT
+from nokv.types.moments import GetHistorySetting, HistorySetting, SetHistory
 from nokv.types.reads import (
     AttrReply,
     DirEntry,
@@ -331,7 +333,7 @@ class ShardSet(Part):
     async def _place(self, path: AnyPath, shard: int, mode: int) -> None:
         parent, name = split(path)
         core, deadline_s = await self._core.shards.core(shard), self._options.deadline_s
-        await pass_on_setting(self._core, core)
+        await _pass_on_history(self._core, core)
         while True:
             op = Place(At(0, 1, parent), name, mode, shard)
             caller = self._core.caller
@@ -402,3 +404,11 @@ class ShardSet(Part):
 
 def _no_shard(number: int) -> NotFound:
     return NotFound(f"the volume has no shard {number}", hint="list them: nokv shard list")
+
+
+async def _pass_on_history(first: Core, other: Core) -> None:
+    """Give a new shard the history of shard 0 at once. The worker would do so later."""
+    if await first.speaks(HISTORY_FORMAT) and await other.speaks(HISTORY_FORMAT):
+        setting = await first.read(GetHistorySetting(), HistorySetting)
+        if setting.is_on:
+            await other.propose(SetHistory(*astuple(setting)), (), first.config.deadline_s)

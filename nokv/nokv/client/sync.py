@@ -648,6 +648,8 @@ class SyncWorkspaces(Facade[Workspaces]):
     convert = _sync(Workspaces.convert)
     list = _sync(Workspaces.list)
     origin = _sync(Workspaces.origin)
+    forget_history = _sync(Workspaces.forget_history)
+    set_history = _sync(Workspaces.set_history)
     own_bytes = _sync(Workspaces.own_bytes)
     is_incomplete = _sync(Workspaces.is_incomplete)
     delete = _sync(Workspaces.delete)

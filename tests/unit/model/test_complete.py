@@ -22,6 +22,8 @@ NOT_MODELLED = {
     "ListWaitingSessions": STORAGE,
     "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
     "ListPins": STORAGE,
+    "ListRetained": STORAGE,
+    "ListMoments": "It repeats GetAttr at each moment. tests/machine/moment_rights.py checks it.",
     "ListEndedPins": STORAGE,
     "FindImported": "Its answer may contain more than is needed. test_stored_imports.py uses it.",
     "ListInline": f"{STORAGE} tests/machine/repacking.py checks the bytes in it.",

@@ -16,7 +16,7 @@ from nokv.cli.connection import guard_exported_secret
 from nokv.cli.namespace.retention import retaining
 from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
-from nokv.types.formats import MOUNT_CACHES_FORMAT
+from nokv.types.formats import HISTORY_FORMAT, MOUNT_CACHES_FORMAT
 from nokv.types.reads import (
     BackupRow,
     BackupsReply,
@@ -273,9 +273,7 @@ async def _round_trips(
             took_ms = (time.perf_counter() - started_s) * 1e3
             on_finding(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
             on_finding(await _volume_store(fs.volume))
-            if fs.core.router.format >= MOUNT_CACHES_FORMAT and not fs.volume.mount_caches:
-                text = "off; if no machine's clock stops, speed up mounts: nokv volume caches on"
-                on_finding(Finding("ok", "caches", text))
+            await _defaults(fs, on_finding)
             origin = await fs.core.read(GetOrigin(), OriginReply)
             if not origin.adopted:
                 advice = "if its original is permanently gone: nokv volume adopt"
@@ -294,6 +292,18 @@ async def _round_trips(
                 on_finding(finding)
     except NokvError as error:
         on_finding(Finding("failure", "cluster", error.message, error.hint))
+
+
+async def _defaults(fs: AsyncClient, on_finding: OnFinding) -> None:
+    """Name the settings that are off, although new volumes have them."""
+    from nokv.client.versions.moments import keeps_history
+
+    if fs.core.router.format >= MOUNT_CACHES_FORMAT and not fs.volume.mount_caches:
+        text = "off; if no machine's clock stops, speed up mounts: nokv volume caches on"
+        on_finding(Finding("ok", "caches", text))
+    if fs.core.router.format >= HISTORY_FORMAT and not await keeps_history(fs.core):
+        text = "off; to let users get removed files back: nokv volume history on"
+        on_finding(Finding("ok", "history", text))
 
 
 async def _with_token(fs: AsyncClient, own: TokenInfo, on_finding: OnFinding) -> None:

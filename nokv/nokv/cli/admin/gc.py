@@ -35,9 +35,11 @@ from nokv.types.gc import (
     Why,
     WhySession,
 )
+from nokv.types.moments import Retained
 from nokv.types.reads import GetOrigin, OriginReply, Read
 from nokv.types.results import Result
 from nokv.types.streams import held_for
+from nokv.types.values import text_of
 
 if TYPE_CHECKING:
     from nokv.client import Space
@@ -181,6 +183,9 @@ def _print_space(space: Space) -> None:
 
 
 async def _shard_status(space: Space | None, core: Core, options: argparse.Namespace) -> int:
+    from nokv.client.versions.moments import retained_in
+
+    histories = sorted(await retained_in(core, core.options), key=lambda one: -one.size_bytes)
     status, (held, upkeep) = await _gc(core), await _held(core)
     waiting = await core.read(GetWaiting(), WaitingReply)
     adopted = (await core.read(GetOrigin(), OriginReply)).adopted
@@ -193,6 +198,10 @@ async def _shard_status(space: Space | None, core: Core, options: argparse.Names
             "reported_ms": status.reported_ms,
             "error": status.error,
             "adopted": adopted,
+            "histories": [
+                msgspec.structs.asdict(one) | output.named("path", text_of(one.path))
+                for one in histories
+            ],
             "held": held,
         }
         if space is not None and not core.shard:
@@ -203,7 +212,8 @@ async def _shard_status(space: Space | None, core: Core, options: argparse.Names
     jobs = ", ".join(f"{number} {kind}" for kind, number in waiting.jobs_by_kind.items())
     totals = status.totals
     print(f"ended bodies    {waiting.drops} waiting (reasons: nokv gc pending)")
-    print(f"history         {waiting.history} records retained by snapshots, clones or leases")
+    print(f"history         {waiting.history} records for history, snapshots, clones or leases")
+    _print_histories(histories)
     print(f"background      {waiting.jobs} jobs{f': {jobs}' if jobs else ''}")
     print(f"removed views   {waiting.views_dead} waiting for their contents")
     print(f"sessions        {waiting.sessions}, including ended ones that still answer retries")
@@ -220,6 +230,17 @@ async def _shard_status(space: Space | None, core: Core, options: argparse.Names
     for problem in _problems(status, held, adopted=adopted):
         print(f"problem         {problem}")
     return 0
+
+
+def _print_histories(histories: list[Retained]) -> None:
+    for one in histories[:RETAINERS_SHOWN]:
+        name = output.shown(text_of(one.path)) or f"view {one.view}"
+        reach = "begins within a minute" if one.is_on else "off"
+        if one.oldest_wall_ns:
+            reach = f"back to {output.moment(one.oldest_wall_ns)}, {output.size(one.size_bytes)}"
+        print(f"history of      {name}{' (removed)' * one.is_removed}: {reach}")
+    if more := histories[RETAINERS_SHOWN:]:
+        print(f"history of      {len(more)} more, which --json lists")
 
 
 def _problems(status: GcStatus, held: str, *, adopted: bool) -> list[str]:
@@ -337,6 +358,7 @@ def reason_text(reason: Reason, cluster_ns: int) -> str:
         Why.GRACE: f"the grace period, {left_s:.0f} s left",
         Why.FOREIGN: "the restored volume is not adopted",
         Why.HISTORY: f"the history of continuous backup, {left_s:.0f} s left",
+        Why.WORKSPACE_HISTORY: "the history of its workspace",
         Why.DRILL: reason.name,
         Why.SHARED: f"other files share {output.plural(reason.at, 'object')}: the last one deletes",
     }

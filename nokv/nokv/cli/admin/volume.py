@@ -39,6 +39,13 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     )
     caches.add_argument("state", choices=("on", "off"), metavar="on|off", help="for later mounts")
     set_for_operators(caches, _set_caches)
+    history = add_action(
+        actions, "history", "set whether the volume keeps its states of the last day, for undoing"
+    )
+    history.add_argument(
+        "state", choices=("on", "off"), metavar="on|off", help="off also ends all existing history"
+    )
+    set_for_operators(history, _set_history)
     adopt = add_action(
         actions,
         "adopt",
@@ -69,6 +76,8 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
 
 
 async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.versions.moments import keeps_history
+
     del options
     volume, origin = await fs.core.read_volume(), await fs.core.read(GetOrigin(), OriginReply)
     output.line(
@@ -81,6 +90,7 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
             "region": volume.region,
             "kms_key": volume.kms_key or "",
             "mount_caches": volume.mount_caches,
+            "history": await keeps_history(fs.core),
             "owner_epoch": volume.owner_epoch,
             "restored": origin.restored,
             "adopted": origin.adopted,
@@ -107,6 +117,14 @@ async def _set_caches(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise NotSupported("this cluster is too old for that setting", hint="upgrade all nodes")
     await fs.core.propose(SetMountCaches(options.state == "on"), (), fs.core.config.deadline_s)
     print(f"caches are {options.state} for new mounts; running ones remain as they are")
+    return 0
+
+
+async def _set_history(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.versions.moments import set_history
+
+    await set_history(fs.core, is_on=options.state == "on")
+    print(f"history is {options.state}; nokv gc status shows what it retains")
     return 0
 
 

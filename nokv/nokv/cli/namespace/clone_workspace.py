@@ -143,6 +143,15 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(listing, "--json", "print one JSON object per line")
     set_command(listing, with_client(warning_if_partial(_list)))
+    history = add_action(actions, "history", "end a workspace's history, or switch it off or on")
+    add_path(
+        history, "path", CHANGE.but(matches=False), "a workspace, or / for all outside of them"
+    )
+    history.add_argument(
+        "change", choices=("forget", "off", "on"), metavar="forget|off|on",
+        help="forget ends it, even for its readers; off also keeps no new history",
+    )  # fmt: skip
+    set_command(history, with_client(_change_history))
     delete = add_action(
         actions, "delete", "delete workspaces or clones with their contents; their clones remain"
     )
@@ -252,6 +261,27 @@ def _fields(row: ViewReply) -> dict[str, Any]:
         "entries": row.entries,
         "bytes": row.size_bytes,
     }
+
+
+async def _change_history(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.space.report import retainers_of
+    from nokv.client.versions.moments import keeps_history
+
+    path, change = options.path, options.change
+    if change == "forget":
+        await fs.workspaces.forget_history(path)
+    else:
+        await fs.workspaces.set_history(path, is_on=change == "on")
+    print(f"the history of {output.shown(path)} is {'forgotten' if change == 'forget' else change}")
+    if change != "on":
+        print("these may still hold its earlier contents:")
+        for one in await retainers_of(fs.core, path):
+            print(output.shown(f"  {f'{one.kind} {one.name}'.rstrip()}: {one.command}"))
+        print("  the bucket and continuous backup, until they are collected: nokv gc status")
+        print("  copies of its files, open files, and the caches of clients")
+    elif not await keeps_history(fs.core):
+        output.warn("the volume keeps no history", "an operator can run: nokv volume history on")
+    return 0
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:

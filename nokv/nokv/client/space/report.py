@@ -12,14 +12,21 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from nokv.client import reserved
+from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shipping import stream_status
-from nokv.client.paths import decode_name
+from nokv.client.paths import AnyPath, decode_name, plain_path
+from nokv.client.paths import at as address
 from nokv.client.space.survey import Surveyed, surveying
+from nokv.client.versions.clones_workspaces import view_pages
+from nokv.client.versions.moments import list_moments, list_retained, retained_in
 from nokv.errors import NotSupported
 from nokv.paging import Pages
 from nokv.types.formats import REPACK_FORMAT
 from nokv.types.gc import Why
+from nokv.types.moments import Retained
+from nokv.types.reads import AttrReply, GetAttr
+from nokv.types.shards import shard_of
 from nokv.types.space import (
     DEAD,
     LIVE,
@@ -33,6 +40,7 @@ from nokv.types.space import (
     joined,
 )
 from nokv.types.streams import Retention
+from nokv.types.trash import ListTrash, TrashPage
 from nokv.types.values import ROOT_VIEW
 
 
@@ -41,9 +49,9 @@ class Retainer(NamedTuple):
 
     kind: str
     """`snapshot`, `backup`, `trash`, `clone`, `readers`, the `original` of a restored volume, or
-    the `history` or a `drill` of continuous backup."""
+    the `history` or a `drill` of continuous backup. With a name, `history` is a workspace's."""
     name: str
-    """The name of a snapshot or backup, or the path of a clone; else empty."""
+    """The name of a snapshot or backup, or the path of a clone or workspace; else empty."""
     command: str
     """The shell command that frees the bytes. For readers and removed clones, it shows more."""
     note: str = ""
@@ -88,6 +96,7 @@ _REMOVED: Final = Retainer(
     "A removed clone retains its origin for the grace period, and while the trash, a snapshot or a"
     " backup has it.",
 )
+_ENDS_ITSELF: Final = "The history of a removed workspace ends after a day, or with that around it."
 _PRIVATE: Final = "Discarding a private copy loses its changes."
 _REPLACE: Final = (
     "This directory retains all that its origin had. The command replaces it with an ordinary"
@@ -119,10 +128,11 @@ async def measure_space(core: Core, progress: Callable[[int], None] | None) -> S
             raise NotSupported(message, hint="upgrade all nodes")
         sizes = await _sizes(shard, progress)
         pins = await _pins(shard, {use.pins[0] for uses in sizes for use in uses if use.pins})
+        histories = {one.view: _history(one) for one in await retained_in(shard, shard.options)}
         for uses, size in (+sizes).items():
             if LIVE in uses:
                 live += size
-            elif owners := {one for use in uses for one in _retainers(use, pins)}:
+            elif owners := {one for use in uses for one in _retainers(use, pins, histories)}:
                 retained += size
                 total.update(dict.fromkeys(owners, size))
                 if len(owners) == 1:
@@ -135,6 +145,32 @@ async def measure_space(core: Core, progress: Callable[[int], None] | None) -> S
         for one in sorted(total, key=lambda one: (-total[one], -exclusive[one], one))
     )
     return Space(live + retained + dead, live, retained, dead, retainers)
+
+
+async def retainers_of(core: Core, path: AnyPath) -> list[Retainer]:
+    """Return what may have earlier contents of a workspace, without reading maps or sizes."""
+    options = core.options
+    root = (await ask(core, options, GetAttr(address(path)), AttrReply)).attr
+    shard = await core.shards.core(shard_of(root.view, root.inode))
+    rows = {one.view: one async for page in view_pages(shard, options) for one in page}
+    own, views = rows.get(root.view), {root.view}
+    for one in rows.values():
+        if one.dead and (one.parent_view in views or (own and one.identity == own.identity)):
+            views.add(one.view)
+    if own is not None and own.origin >= 0:
+        views.add(own.origin)
+    found = [owner for pins in (await _pins(shard, views)).values() for _, owner in pins]
+    views |= {
+        one.attr.view for one in (await list_moments(core, options, address(path))).rows if one.attr
+    }
+    below = plain_path(path).rstrip(b"/") + b"/"
+    for row in await list_retained(core, options):
+        is_own = row.view == root.view and row.path == plain_path(path)
+        if row.oldest_wall_ns and not is_own and (row.view in views or row.path.startswith(below)):
+            found.append(_history(row))
+    trashes = [await shard.read(ListTrash(view, 0, 1), TrashPage) for view in views]
+    found += [_TRASH for page in trashes for one in page.rows if one.view in views]
+    return list(dict.fromkeys(found))
 
 
 async def _sizes(core: Core, progress: Callable[[int], None] | None) -> _Sizes:
@@ -210,12 +246,23 @@ async def _clone(core: Core, pin: PinRow) -> Retainer:
     return Retainer("clone", path, command, _REPLACE + _REMOVE * (not pin.is_original) + volume)
 
 
-def _retainers(use: Use, pins: dict[int, list[tuple[int, Retainer]]]) -> Iterator[Retainer]:
+def _history(row: Retained) -> Retainer:
+    path = decode_name(row.path)
+    if row.is_removed or not path.startswith("/"):
+        return Retainer("history", path or f"view {row.view}", "nokv gc pending", _ENDS_ITSELF)
+    return Retainer("history", path, f"nokv workspace history {shlex.quote(path)} forget")
+
+
+def _retainers(
+    use: Use, pins: dict[int, list[tuple[int, Retainer]]], histories: dict[int, Retainer]
+) -> Iterator[Retainer]:
     flags = {_TRASH: use.in_trash, _READERS: use.is_leased, _ORIGINAL: use.is_restored}
     flags |= {_HISTORY: use.earlier == Why.HISTORY, _DRILL: use.earlier == Why.DRILL}
     yield from (one for one, is_set in flags.items() if is_set)
     if use.pins is not None:
         view, oldest, newest = use.pins
+        if use.in_history and view in histories:
+            yield histories[view]
         first = bisect_left(pins[view], oldest, key=itemgetter(0))
         behind = bisect_right(pins[view], newest, key=itemgetter(0))
         owners = (owner for _, owner in pins[view][first:behind])

@@ -33,6 +33,7 @@ from nokv.client.paths import (
 )
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
+from nokv.client.versions.moments import change_history
 from nokv.errors import (
     InvalidArgument,
     NotFound,
@@ -43,6 +44,7 @@ from nokv.paging import Pages
 from nokv.types.commands import Op, PinView, RemoveTree, UnpinView, VersionIs
 from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SYMLINK_HOPS_MAX
+from nokv.types.moments import HistoryChange
 from nokv.types.reads import (
     AttrReply,
     BodiesReply,
@@ -164,6 +166,22 @@ class Workspaces(Part):
                         origin = await shards.path_of(core.shard, row.origin_path)
                         rows.append(replace(row, path=path, origin_path=origin))
         return tuple(rows)
+
+    async def forget_history(self, path: AnyPath) -> None:
+        """End the history of a workspace, even for programs that are reading it.
+
+        `/` stands for everything outside of workspaces. Existing workspaces below keep their own
+        history. Snapshots, clones, backups and the trash may still hold the bytes: see `fs.space`.
+
+        Raises:
+            NotPermitted: only its owner and root may do this, and no token.
+        """
+        await change_history(self._core, self._options, path, HistoryChange.FORGET)
+
+    async def set_history(self, path: AnyPath, *, is_on: bool) -> None:
+        """Switch the history of a workspace on, or off. The latter includes `forget_history`."""
+        how = HistoryChange.ON if is_on else HistoryChange.OFF
+        await change_history(self._core, self._options, path, how)
 
     async def own_bytes(self, view: int) -> int:
         """Return the bytes of the objects that a view does not take from its origin.

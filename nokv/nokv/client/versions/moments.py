@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from nokv.client.cluster.calls import change, query
 from nokv.client.cluster.core import Core
@@ -85,12 +85,14 @@ async def list_retained(core: Core, options: Options) -> list[Retained]:
     """Return the history of each workspace in all shards; nothing if the volume keeps none."""
     found = []
     async for there in core.shards.answering():
-        if await there.speaks(HISTORY_FORMAT):
-            found += await _retained_in(there, options)
+        found += await retained_in(there, options)
     return found
 
 
-async def _retained_in(core: Core, options: Options) -> list[Retained]:
+async def retained_in(core: Core, options: Options) -> list[Retained]:
+    """Return the same for one shard."""
+    if not await core.speaks(HISTORY_FORMAT):
+        return []
     views: dict[int, Retained] = {}
     async for page in Pages(
         lambda after: query(core, options, ListRetained(after), RetainedReply), b""
@@ -100,11 +102,11 @@ async def _retained_in(core: Core, options: Options) -> list[Retained]:
                 size_bytes, files = known.size_bytes + row.size_bytes, known.files + row.files
                 views[row.view] = replace(known, size_bytes=size_bytes, files=files)
             else:
-                views[row.view] = replace(row, path=await path_of_view(core, row.path))
+                views[row.view] = replace(row, path=await _path_of_view(core, row.path))
     return list(views.values())
 
 
-async def path_of_view(core: Core, path: bytes) -> bytes:
+async def _path_of_view(core: Core, path: bytes) -> bytes:
     """Return the path that programs use. Placed directories of a shard share one history."""
     if core.shard and path == b"/":
         placed = (await core.shards.placed()).values()
@@ -134,14 +136,6 @@ async def set_history(
     async for there in core.shards.every():
         await _need_format(there)
         await there.propose(op, (), core.config.deadline_s)
-
-
-async def pass_on_setting(first: Core, other: Core) -> None:
-    """Give a new shard the history of shard 0 at once. The worker would do so later."""
-    if await first.speaks(HISTORY_FORMAT) and await other.speaks(HISTORY_FORMAT):
-        setting = await first.read(GetHistorySetting(), HistorySetting)
-        if setting.is_on:
-            await other.propose(SetHistory(*astuple(setting)), (), first.config.deadline_s)
 
 
 async def record_now(core: Core) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from nokv.state.machine import StateMachine
-from nokv.state.views.moment_costs import Survey
+from nokv.state.reads.moment_costs import Survey
 from nokv.types.moments import FLOORS_MAX, RecordMoment, Retained, TrimMoments
 
 ENDS_PER_MINUTE: Final = 12

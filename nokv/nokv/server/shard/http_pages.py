@@ -33,6 +33,9 @@ from nokv.state.ops.backup import backups_of
 PUBLIC: Final = ("/healthz", "/metrics", "/readyz")
 """The pages that other machines can read with `http.public`."""
 
+HISTORIES_MAX: Final = 1000
+"""The workspaces that retain most have metrics of their own."""
+
 
 class NodeView:
     """The pages of one shard process."""
@@ -110,6 +113,7 @@ class NodeView:
         raft_metrics(out, self._shard.group.status())
         self._rpc(out)
         self._state(out)
+        self._history(out)
         self._network(out)
         self._process(out)
         if not self._shard.number:
@@ -208,6 +212,19 @@ class NodeView:
                 out.gauge(f"nokv_{name}", text, value)
             else:
                 out.counter(f"nokv_{name}_total", text, value)
+
+    def _history(self, out: Exposition) -> None:
+        """Add the leader's last survey. It has no paths, because the page may be public."""
+        rows = self._shard.duties.history.retained
+        text = "Contents that only history retains, at the leader."
+        out.gauge("nokv_history_bytes", text, sum(one.size_bytes for one in rows))
+        living = (one for one in rows if not one.is_removed)
+        rows = sorted(living, key=lambda one: -one.size_bytes)[:HISTORIES_MAX]
+        sizes = [(str(one.view), one.size_bytes) for one in rows]
+        out.gauges("nokv_history_workspace_bytes", "The same for a workspace.", "view", sizes)
+        text = "The oldest time in the history of a workspace, in seconds since the epoch."
+        times = [(str(one.view), one.oldest_wall_ns / 1e9) for one in rows]
+        out.gauges("nokv_history_oldest_seconds", text, "view", times)
 
     def _last_backup_ns(self) -> int:
         own = self._shard.identity.cluster.cluster

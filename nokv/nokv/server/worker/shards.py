@@ -2,7 +2,8 @@
 
 Clients place and remove directories in several steps (docs/reference/rules.md: Shards). If one dies
 in between, this finishes what it began. It may run at any time, also twice at once, because it
-never ends a tree. It also decides when nothing is left of a removed shard.
+never ends a tree. It also passes on the volume's setting of history, and decides when nothing is
+left of a removed shard.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Final, TypeVar
 
+from msgspec.structs import astuple, replace
+
 from nokv.client.cluster.node_routing import Router
 from nokv.client.shard_placement import adding_at
-from nokv.errors import DeadlineExceeded, NokvError, NotFound, Unavailable
+from nokv.errors import DeadlineExceeded, NokvError, NotFound, NotSupported, Unavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import shard_prefix, volume_prefix
 from nokv.server.worker.garbage_collector import Node
 from nokv.types.commands import Op
+from nokv.types.moments import GetHistorySetting, HistorySetting, SetHistory
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read
 from nokv.types.results import Result
 from nokv.types.shards import (
@@ -80,6 +84,8 @@ class ShardKeeper:
             async with self._reach(shard) as other:
                 for entry in entries:
                     await self._finish(other, entry)
+                with suppress(NotSupported):
+                    await self._pass_on_history(other, is_ending=shard.ending)
                 return shard.ending and await self._is_empty(other, shard.number)
         except (Unavailable, DeadlineExceeded):
             if shard.ending:
@@ -88,6 +94,14 @@ class ShardKeeper:
                     await self._node.read(GetAttr(adding_at(shard.number)), AttrReply)
                     return True
             raise
+
+    async def _pass_on_history(self, other: Node, *, is_ending: bool) -> None:
+        """Give a shard the setting of shard 0. No path leads to the history of a removed one."""
+        setting = await self._node.read(GetHistorySetting(), HistorySetting)
+        wanted = replace(setting, is_on=setting.is_on and not is_ending)
+        differs = wanted != await other.read(GetHistorySetting(), HistorySetting)
+        if differs and setting == await self._node.read(GetHistorySetting(), HistorySetting):
+            await other.run(SetHistory(*astuple(wanted)))
 
     async def _finish(self, other: Node, entry: Placed) -> None:
         """Make the tree of an entry, or remove the entry of a tree that has ended."""

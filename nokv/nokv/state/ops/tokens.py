@@ -20,7 +20,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
 from nokv.state.store.records import decode_token, decode_token_limits
 from nokv.state.store.txn import Txn
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import HISTORY_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import (
     HEIRS_MAX,
     SCOPES_MAX,
@@ -125,6 +125,8 @@ def create_token(ctx: Context, op: CreateToken) -> Done:
         txn.set_row(_META, keys.token_limits(number), txn.encode(op.limits))
     if digests := admin_secrets_of(txn).digests:
         txn.set_row(_META, keys.token_seal(number), digests[-1])
+    if ctx.counters.format >= HISTORY_FORMAT:
+        txn.set_row(_META, keys.granted(number), keys.pack(ctx.version))
     ctx.counters.tokens += 1
     return Done()
 
@@ -223,7 +225,7 @@ def _forget(ctx: Context, cluster_ns: int, limit: int) -> None:
         txn.delete_row(_META, keys.token(number))
         if _heirs(txn, token):
             txn.delete_row(_META, keys.token_heirs(number))
-        for key in (keys.token_limits(number), keys.token_seal(number)):
+        for key in (keys.token_limits(number), keys.token_seal(number), keys.granted(number)):
             if txn.get(_META, key):
                 txn.delete_row(_META, key)
         ctx.counters.tokens -= 1

@@ -13,12 +13,14 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    NotSupported,
     PermissionDenied,
     Stale,
     VersionNotPinned,
 )
 from nokv.state.arguments import check_at
 from nokv.state.context import is_directory, load_usage, make_attr, need_inode, view_of
+from nokv.state.reads.moment_costs import ROWS_MAX, VIEW_COST, costs_of, describe
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard
@@ -30,7 +32,7 @@ from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.reserved import reserved_in
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.token_cover import ANCESTOR, Above, Place, cover_of
-from nokv.state.views.moment_costs import ROWS_MAX, VIEW_COST, costs_of, describe
+from nokv.types.formats import HISTORY_FORMAT
 from nokv.types.moments import (
     GetHistorySetting,
     HistorySetting,
@@ -46,6 +48,8 @@ from nokv.types.values import At, Caller
 
 NAMES_MAX = 256
 """Path components that one page of moments resolves."""
+
+REPLACED_MAX = 16
 
 T = TypeVar("T")
 
@@ -113,8 +117,19 @@ def _starts(shard: Shard, caller: Caller, at: At) -> list[At]:
                 view, ino = found.view, found.ino
             if view != starts[-1].view:
                 top = -1 if at.top < 0 else max(0, at.top - used)
-                starts.append(At(view, ino, at.path[used:], at.follow, top))
+                places = *_replaced(shard, view, ino), (view, ino)
+                starts += [At(*one, at.path[used:], at.follow, top) for one in places]
     return starts
+
+
+def _replaced(shard: Shard, view: int, ino: int) -> list[Place]:
+    """Return the roots that the last rollbacks of a view's root have replaced."""
+    found: list[Place] = []
+    number = view_of(shard, view).replaces if ino == view_of(shard, view).root else None
+    while number and len(found) < REPLACED_MAX and (record := shard.view(number)) is not None:
+        found.append((number, record.root))
+        number = record.replaces
+    return found
 
 
 def _moment(shard: Shard, caller: Caller, starts: list[At], stored: StoredMoment) -> Moment | None:
@@ -188,6 +203,8 @@ def list_retained(txn: Txn, caller: Caller, request: ListRetained) -> RetainedRe
 
 def get_setting(txn: Txn, _caller: Caller, _request: GetHistorySetting) -> HistorySetting:
     """Answer `GetHistorySetting`."""
+    if txn.counters.format < HISTORY_FORMAT:
+        raise NotSupported("this cluster is too old to keep a history")
     return HistorySetting(txn.history.is_on, txn.history.minute_ns, txn.history.hour_ns)
 
 

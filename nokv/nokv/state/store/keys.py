@@ -146,7 +146,7 @@ def buried(view: int, version: int, ino: int) -> bytes:
 
 
 def granted(number: int) -> bytes:
-    """Return the META key of the version of a scope's last `MakeScope`, in a further shard."""
+    """Return the META key of a token's first version; beyond shard 0, of a scope's `MakeScope`."""
     return GRANTED_PREFIX + pack(number)
 
 

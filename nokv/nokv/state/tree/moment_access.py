@@ -79,10 +79,9 @@ class MomentSource(PinnedSource):
 
         Other shards than 0 know only when the newest token for each scope was made.
         """
-        if not self.number:
-            return self._caller.token
         assert self._cover is not None
-        rows = (self.shard.get(Family.META, keys.granted(scope)) for scope in self._cover.views)
+        numbers = self._cover.views if self.number else (self._caller.token,)
+        rows = (self.shard.get(Family.META, keys.granted(one)) for one in numbers)
         return max(int.from_bytes(row or b"") for row in rows)
 
     def enter(self, number: int) -> None:

@@ -11,7 +11,7 @@ from nokv.types.copies import Copy
 from nokv.types.diffs import Diff
 from nokv.types.moments import ChangeHistory, HistoryChange, HoldMoment, ListMoments
 from nokv.types.reads import Access, BodyMap, GetAttr, Lookup, ReadDir
-from nokv.types.tokens import MakeScope
+from nokv.types.tokens import CreateToken, MakeScope, id_of
 from nokv.types.trash import Trash
 from nokv.types.values import At, Caller, Grant, Scope, ScopeKind
 from nokv.types.views import WorkspaceConvert
@@ -147,17 +147,21 @@ def test_no_pin_shares_a_moment_and_no_diff_reads_it():
 
 
 @pytest.mark.parametrize("kind", [ScopeKind.READ, ScopeKind.WRITE])
-def test_a_token_reads_only_its_write_scopes_after_its_creation(kind):
-    shard = team("clone")
+@pytest.mark.parametrize("number", [0, 1])
+def test_a_token_reads_only_its_write_scopes_after_its_creation(kind, number):
+    shard = team("clone", number=number)
     before = shard.record()
     shard.remove("top/t/d/f")
     scope = Scope(kind, shard.do(MakeScope(at("top/t"))).number)
-    token = Caller(ALICE.uid, ALICE.gid, grant=Grant(shard.machine.version, "agent", (scope,)))
+    if not number:
+        shard.do(CreateToken("agent", b"d" * 32, ALICE.uid, ALICE.gid, (), (scope,), 0))
+    token = Caller(ALICE.uid, ALICE.gid, grant=Grant(id_of(b"d" * 32), "agent", (scope,)))
     after = shard.record()
     shard.snapshot("top/t", "s")
     shard.roll_back("top/t", "s")
     newest, is_writer = shard.record(), kind == ScopeKind.WRITE
-    assert shard.times("", token) == shard.times("top/t/d", token) == [after, newest] * is_writer
+    assert shard.times("", token) == [newest] * is_writer
+    assert shard.times("top/t/d", token) == [after, newest] * is_writer
     assert not shard.read(ListMoments(at("origin")), token).rows
     secret = shard.stat("top/t/d/f", at_version=before)
     for where in at("top/t/d/f"), At(secret.view, secret.inode):
