@@ -58,7 +58,8 @@ def _columns(bench: Bench, stack: ExitStack) -> dict[str, Column]:
         return {}
     server, columns = bench.minio(stack), {}
     for build in (*bench.builds, bench.builds[0]._replace(name=OFF)):
-        cluster = stack.enter_context(build.cluster(bench.scratch(stack) / "c", 3, server.endpoint))
+        folder = bench.scratch(stack) / f"nokv-{len(columns)}"  # also the name of its bucket
+        cluster = stack.enter_context(build.cluster(folder, 3, server.endpoint))
         columns[build.name] = Column(build, cluster.addresses, WITHOUT_CACHES * (build.name == OFF))
     return columns
 
