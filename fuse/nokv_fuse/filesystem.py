@@ -5,7 +5,8 @@
 | `LiveFilesystem` | `live/filesystem.py` | a plain mount |
 | `WriteBackFilesystem` | `writeback/filesystem.py` | `--write-back` |
 | `SnapshotFilesystem` | `snapshot/filesystem.py` | `--snapshot` |
-| `SnapshotDirectory` | `snapshot/dot_nokv.py` | the directories `.nokv` and `.nokv/snapshots` |
+| `SnapshotDirectory` | `snapshot/dot_nokv.py` | `.nokv`, and its lists of snapshots and times |
+| `HistoryFilesystem` | `snapshot/history.py` | one time in `.nokv/history` |
 """
 
 # ruff: noqa: ARG002 - the defaults ignore their arguments

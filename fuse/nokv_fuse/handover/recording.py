@@ -250,7 +250,9 @@ def _listing_row(listing: Listing, start: int) -> rows.ListingRow:
 
 
 def _snapshots_row(one: SnapshotDirectory) -> rows.SnapshotsRow:
-    return rows.SnapshotsRow(one._next, one._listings, one._next_handle, one._begun_ns)
+    return rows.SnapshotsRow(
+        one._next, one._listings, one._next_handle, one._begun_ns, one.holds.held
+    )
 
 
 def _tree_row(one: SnapshotDirectory, number: int) -> rows.TreeRow:

@@ -78,6 +78,8 @@ class Restorer:
             snapshots._next = max(own.next_tree, max(tables.trees, default=0) + 1)
             snapshots._begun_ns = own.begun_ns
             snapshots._listings, snapshots._next_handle = own.listings, own.next_handle
+            for key, hold in own.holds.items():
+                snapshots.holds.add(key, *hold)
             trees |= snapshots._trees
         found: defaultdict[int, list[rows.NodeRow]] = defaultdict(list)
         for row in tables.nodes.values():

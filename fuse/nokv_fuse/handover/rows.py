@@ -221,6 +221,7 @@ class SnapshotsRow(Plain, tag=10):
     listings: dict[int, list[tuple[bytes, int]]]
     next_handle: int
     begun_ns: int
+    holds: dict[int, tuple[int, int]] = {}
 
 
 class TreeRow(Plain, tag=11):

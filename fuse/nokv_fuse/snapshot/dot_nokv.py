@@ -1,7 +1,7 @@
-"""The directory `.nokv` at the root of a mount: `.nokv/snapshots/NAME` shows the snapshot NAME.
+"""The directory `.nokv` at the root of a mount, with `snapshots/NAME` and `history/TIME`.
 
-Each snapshot that programs use has its own `LiveFilesystem`, with its own range of node ids.
-So requests of the live tree and of snapshots cannot be confused.
+Each snapshot or time that programs use has its own `LiveFilesystem`, with its own range of node
+ids. So requests of the live tree and of snapshots cannot be confused.
 """
 
 from __future__ import annotations
@@ -15,7 +15,15 @@ from msgspec.structs import replace
 
 from nokv.client import AsyncClient
 from nokv.client.inner import Options, Snapshots, components, join, stat_below
-from nokv.errors import InvalidArgument, NoAttribute, NotFound, PermissionDenied, ReadOnly
+from nokv.errors import (
+    InvalidArgument,
+    NoAttribute,
+    NotFound,
+    PermissionDenied,
+    ReadOnly,
+    Stale,
+    VersionNotPinned,
+)
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import SnapshotReply
@@ -25,13 +33,18 @@ from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.context import VALID_S, Context
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Top
+from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.listing import PAGE
 from nokv_fuse.metadata.nodes import INO_BIT, st_ino
+from nokv_fuse.snapshot.history import HistoryFilesystem
+from nokv_fuse.snapshot.holds import Holds
+from nokv_fuse.snapshot.times import Place, Times, name_of, seconds_of
 from nokv_fuse.stats import Stats
 from nokv_fuse.values import (
     FAILURES,
     HIDDEN,
     ROOT_NODE,
+    SERVICE,
     TREE_BITS,
     Entry,
     Listed,
@@ -45,10 +58,12 @@ OWN: Final = 1 << TREE_BITS
 """The ids of the directories that exist only in the mount begin here."""
 TOP: Final = OWN | 1
 LIST: Final = OWN | 2
+HISTORY: Final = OWN | 3
+_IN_TOP: Final = {b"history": HISTORY, b"snapshots": LIST}
 
 
 class SnapshotDirectory(SnapshotTrees):
-    """Answers requests for `.nokv` and `.nokv/snapshots`.
+    """Answers requests for `.nokv`, `.nokv/snapshots` and `.nokv/history`.
 
     It shows the snapshots of the mounted directory and of directories below it. Of a snapshot
     above, it shows only the mounted directory.
@@ -77,6 +92,10 @@ class SnapshotDirectory(SnapshotTrees):
         """The name and st_ino of each entry, by handle."""
         self._next_handle = 1
         self._begun_ns = time.time_ns()
+        self._times = Times(fs, live)
+        self._gaps: dict[int, Place] = {}
+        """Directories whose own history does not reach a time, by node. Workspaces in them may."""
+        self.holds = Holds(live.requests, lambda: self._touch(self))
 
     def route(self, node: int, *names: tuple[int, bytes]) -> Filesystem | None:
         """Return the filesystem that answers a request about a node and these names."""
@@ -110,13 +129,64 @@ class SnapshotDirectory(SnapshotTrees):
             self._numbers = {key: one for key, one in self._numbers.items() if one != number}
 
     async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
-        """Return `.nokv`, the list of snapshots, or the root of one."""
+        """Return `.nokv`, one of its directories, or the root of a snapshot or a time."""
         if (parent, name) == (ROOT_NODE, HIDDEN):
             return self._entry(TOP)
-        if (parent, name) == (TOP, b"snapshots"):
-            return self._entry(LIST)
-        if parent != LIST:
-            raise NotFound
+        if parent == TOP:
+            if name not in _IN_TOP:
+                raise NotFound
+            return self._entry(_IN_TOP[name])
+        if parent == LIST:
+            return await self._snapshot(who, name)
+        place = Place(seconds_of(name)) if parent == HISTORY else self._gap(parent).below(name)
+        try:
+            entry = await self.enter(who, place)
+        except VersionNotPinned:
+            if who is SERVICE:  # pyfuse3 looks up each listed name, and this one has just ended
+                raise NotFound from None
+            raise
+        if entry.node in self._gaps:
+            await self._times.need_directory(place, self._caller(who))
+        return entry
+
+    async def enter(self, who: Who, place: Place) -> Entry:
+        """Return a directory that has its own history."""
+        if (tree := self._known(place)) is not None:
+            try:
+                return await self._enter(who, tree)
+            except VersionNotPinned:  # a workspace in it may still have this time
+                self._numbers.pop(place.id, None)
+                await self.holds.release(place.id)
+        if _node_of(place) not in self._gaps:
+            try:
+                tree = await self._times.tree(place)
+            except FAILURES as error:
+                raise io_error(error) from error
+            if tree is not None:
+                return await self._enter(who, tree)
+        return self.gap(place)
+
+    def gap(self, place: Place) -> Entry:
+        """Return a directory whose own history is too short."""
+        remember(self._gaps, node := _node_of(place), place)
+        return replace(self._entry(node), name_s=0.0)
+
+    async def hold(self, place: Place) -> None:
+        """Hold the trees on the way to a place."""
+        for depth in range(len(place.path) + 1):
+            if (tree := self._known(Place(place.seconds, place.path[:depth]))) is not None:
+                await self.holds.take(tree)
+
+    def _known(self, place: Place) -> SnapshotReply | None:
+        number = self._numbers.get(place.id)
+        return None if number is None else self._trees[number].tree.top.snapshot
+
+    def _gap(self, node: int) -> Place:
+        if node not in self._gaps:
+            raise Stale  # the kernel looks it up again
+        return self._gaps[node]
+
+    async def _snapshot(self, who: Who, name: bytes) -> Entry:
         try:
             snapshot = await self._seen_by(who).get(name.decode())
             shown = await self._shown(who, snapshot)
@@ -145,8 +215,10 @@ class SnapshotDirectory(SnapshotTrees):
         return Snapshots(self._fs.core, self._options(who))
 
     def _options(self, who: Who) -> Options:
-        caller = Caller(who.uid, who.gid, groups(who)[:GROUPS_MAX] if who.uid else ())
-        return Options(self._wait_s, caller=caller)
+        return Options(self._wait_s, caller=self._caller(who))
+
+    def _caller(self, who: Who) -> Caller:
+        return Caller(who.uid, who.gid, groups(who)[:GROUPS_MAX] if who.uid else ())
 
     async def _is_public(self, snapshot: SnapshotReply) -> bool:
         """Return whether a user without any rights of their own may read a snapshot."""
@@ -163,22 +235,26 @@ class SnapshotDirectory(SnapshotTrees):
             self.add(number, snapshot, 0)
         self._lookups[number] += 1
         self._touch(number)
-        node = number << TREE_BITS | ROOT_NODE
+        node, tree = number << TREE_BITS | ROOT_NODE, self._trees[number]
         try:
-            return await self._trees[number].getattr(who, node, None)
+            if isinstance(tree, HistoryFilesystem):
+                return await tree.root(who)
+            return await tree.getattr(who, node, None)
         except BaseException:
             self.forget(node, 1)
             raise
 
     def add(self, number: int, snapshot: SnapshotReply, lookups: int) -> None:
-        """Show a snapshot with `number` in the high bits of its ids."""
-        self._trees[number] = LiveFilesystem(
+        """Show a snapshot with `number` in the high bits of its ids. A time has no name."""
+        tree = self._trees[number] = (LiveFilesystem if snapshot.name else HistoryFilesystem)(
             *(self._fs, Top((), At(snapshot.view, snapshot.inode), snapshot), number),
             memory=self._live.memory,
             wait_s=self._wait_s,
             kernel=Notifications(forget_files=self._live.kernel.forget_files),
             touch=self._touch,
         )
+        if isinstance(tree, HistoryFilesystem):
+            tree.attach(self, Place.of(snapshot))
         self._numbers[snapshot.snapshot] = number
         self._lookups[number] = lookups
 
@@ -216,22 +292,31 @@ class SnapshotDirectory(SnapshotTrees):
     async def opendir(self, who: Who, node: int) -> Opened:
         """Open a directory, and read its names."""
         names = [(b".", INO_BIT | node), (b"..", INO_BIT | TOP)]
-        if node == TOP:
-            names.append((b"snapshots", INO_BIT | LIST))
-        else:
-            try:
-                found = [await self._shown(who, one) for one in await self._seen_by(who).list()]
-            except FAILURES as error:
-                raise io_error(error) from error
-            names += [
-                (one.name.encode(), st_ino(one.view, one.inode, one.snapshot))
-                for one in found
-                if one
-            ]
+        try:
+            names += await self._names(who, node)
+        except FAILURES as error:
+            raise io_error(error) from error
         handle, self._next_handle = self._next_handle, self._next_handle + 1
         self._listings[handle] = names
         self._touch(self)
         return Opened(handle)
+
+    async def _names(self, who: Who, node: int) -> list[tuple[bytes, int]]:
+        if node == TOP:
+            return [(name, INO_BIT | one) for name, one in _IN_TOP.items()]
+        if node == LIST:
+            found = [await self._shown(who, one) for one in await self._seen_by(who).list()]
+            return [
+                (one.name.encode(), st_ino(one.view, one.inode, one.snapshot))
+                for one in filter(None, found)
+            ]
+        if node == HISTORY:
+            times = sorted(await self._times.all(self._caller(who)))
+            places = {name_of(one): Place(one) for one in times}
+        else:
+            gap = self._gap(node)
+            places = {name: gap.below(name) for name in await self._times.names(gap)}
+        return [(name, INO_BIT | _node_of(one)) for name, one in places.items()]
 
     async def readdir(
         self, handle: int, cookie: int, *, plus: bool, limit: int = PAGE
@@ -245,3 +330,7 @@ class SnapshotDirectory(SnapshotTrees):
         """Close a directory."""
         self._listings.pop(handle, None)
         self._touch(self)
+
+
+def _node_of(place: Place) -> int:
+    return OWN | OWN >> 1 | place.id % OWN

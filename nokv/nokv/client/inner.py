@@ -69,6 +69,7 @@ from nokv.client.fs import DIRECTORY_MODE, NOW
 from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
 from nokv.client.versions.git.layout import is_setting_of_tree
+from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
 from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
