@@ -48,6 +48,18 @@ collect_objects.read_guards = gc.read_guards = without_pins
 """
 """The collector deletes objects that only snapshots and clones need."""
 
+HISTORY = """
+from msgspec.structs import replace
+from nokv.state.ops.gc import collect_objects
+from nokv.state.reads import gc
+
+def without_history(source, read=gc.read_guards):
+    return replace(read(source), pins=source.stored_pins)
+
+collect_objects.read_guards = gc.read_guards = without_history
+"""
+"""The collector deletes objects that only the history needs."""
+
 ORPHANS = """
 from nokv.server.worker.garbage_collector import Collector
 
@@ -63,11 +75,12 @@ Group.read_index = lambda self, done: done(self.status().applied_index)
 """
 """A node reads without asking a majority."""
 
-READS = {"read", "open", "list", "tree", "past"}
+READS = {"read", "open", "list", "tree", "past", "times", "history"}
 BUGS = {
     "publish": (PUBLISH, {"publish"}),
-    "snapshots": (SNAPSHOTS, {"past", "tree"}),
+    "snapshots": (SNAPSHOTS, {"past", "tree", "history"}),
     "collection": (COLLECTION, READS | {"objects"}),
+    "history": (HISTORY, {"history", "objects"}),
     "orphans": (ORPHANS, {"collected"}),
     "stale read": (STALE_READ, READS | CHANGES),
 }

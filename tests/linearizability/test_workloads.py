@@ -333,6 +333,7 @@ def test_a_bug_in_a_node_is_found(bug: str, steps: int, shown: str, tmp_path: Pa
     name = bug.partition(":")[0]
     (tmp_path / "sitecustomize.py").write_text(IN_NODE[bug])
     settings = {"worker.interval_ms": 50, "worker.grace_ms": 500, "worker.sweep_interval_ms": 100}
+    settings["sessions.start_history"] = False
     member = NodePorts(1, *free_ports(3))
     with LocalCluster(create(tmp_path / "cluster", [member], settings=settings)) as cluster:
         cluster.start_node(1, environ={"PYTHONPATH": str(tmp_path)})

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import nokv
+from nokv.client.versions.moments import set_history
 from nokv.errors import ConfigError, NokvError, NoSpace
 from nokv.testing.evidence import compare_digests
 from nokv_campaign import cluster, environments
@@ -78,6 +79,8 @@ def harm_cluster(run: Run, nodes: Cluster) -> None:
     if run.options.shards > 1:
         with nokv.connect_sync(nodes.addresses, config=PATIENT, token=token) as fs:
             fs.shards.mkdir(WORKLOADS[run.options.workload].top, fs.shards.add())
+    if "upgrade" not in run.options.nemesis:  # an upgraded volume has no history
+        asyncio.run(_keep_history(nodes.addresses, token))
     with ExitStack() as stack:
         recorder = Recorder(run.history)
         stack.callback(recorder.close)
@@ -86,6 +89,12 @@ def harm_cluster(run: Run, nodes: Cluster) -> None:
         stack.callback(nodes.clients.close)
         recovery = asyncio.run(_run(run, nodes, recorder))
     run.save("recovery.json", [*recovery, *_alarms(run)])
+
+
+async def _keep_history(addresses: str, token: str) -> None:
+    """Let history reach 12 seconds: beyond the grace period, but not beyond the last checks."""
+    async with nokv.connect(addresses, config=PATIENT, token=token) as fs:
+        await set_history(fs.core, is_on=True, minute_s=0.25, hour_s=0.5)
 
 
 def judge(run: Run) -> Verdict:

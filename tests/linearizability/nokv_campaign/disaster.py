@@ -137,6 +137,7 @@ class Disaster:
         await fs.unlink(f"{folder}/file")
         # Once a later file is collected, only the snapshot keeps the first one.
         free = await self._store_file(store, folder, BAIT_BYTES + 1)
+        await asyncio.sleep(1)  # so that the history retains it no shorter than the first one
         await fs.unlink(f"{folder}/file")
         if await _vanishes(fs, folder, free, COLLECT_S):
             self._nodes.refuse_uploads()

@@ -18,13 +18,16 @@ from nokv import errors
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.command_stream import CommandStream
 from nokv.client.fs import AsyncClient
-from nokv.client.paths import at
+from nokv.client.paths import at, components
+from nokv.client.readonly import PinnedView
 from nokv.client.reads import ReadHandle
+from nokv.client.versions.moments import list_moments
 from nokv.objects.layout import parse_name, volume_prefix
 from nokv.testing.evidence import list_names
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import BodyMap, BodyMapReply
 from nokv.types.shards import shard_of
+from nokv.types.values import At
 from nokv_campaign.record import BROKEN, MAYBE, PROCESSES, Client
 from nokv_campaign.workloads import collector
 from nokv_campaign.workloads.model import calls, dying, replay
@@ -60,6 +63,8 @@ RELEASED: Final = (errors.Stale, errors.VersionNotPinned)
 """The end of a session causes these, because it releases open files and pins."""
 DEATH_STEPS: Final = 150
 """Each client lets another one die once in so many steps."""
+HISTORY_STEPS: Final = 10
+"""It reads one time of the history once in so many."""
 
 _on_send: Final[ContextVar[Callable[[object], None]]] = ContextVar("on_send")
 
@@ -89,6 +94,11 @@ class ModelWorkload(Workload):
         await asyncio.sleep(client.rng.uniform(0, PAUSE_S))
         await call(client, *_choose(client.rng, client.new_value()))
         self._steps += 1
+        if not self._steps % HISTORY_STEPS and isinstance(
+            times := await call(client, "times"), list
+        ):
+            for version in client.rng.sample(times, min(1, len(times))):
+                await call(client, "history", version)
         if self._steps % DEATH_STEPS == DEATH_STEPS // 5:
             await call(client, "die", client.rng.choice(DIRECTORIES), client.rng.randint(1, 2))
 
@@ -119,12 +129,16 @@ class ModelWorkload(Workload):
 
     @classmethod
     def is_void(cls, history: Path) -> bool:
+        events = calls.read_history(history).events
+        has_times = any(
+            one.argument == ("times",) and one.end == "ok" and one.answer for one in events
+        )
         done = {
             one.argument[0]
-            for one in calls.read_history(history).events
+            for one in events
             if one.process > PROCESSES and one.end == "ok" and not hasattr(errors, str(one.answer))
         }
-        return not done >= {*CHANGES, "die", "read", "past"}
+        return not done >= {*CHANGES, "die", "read", "past", *["history"] * has_times}
 
 
 def _choose(rng: random.Random, value: str) -> Argument:
@@ -154,8 +168,8 @@ def _choose(rng: random.Random, value: str) -> Argument:
     return rng.choices(list(weights), list(weights.values()))[0]
 
 
-async def call(client: Client, name: str, *arguments: object) -> None:
-    """Make a call, and record it with its commands and its answer."""
+async def call(client: Client, name: str, *arguments: object) -> object:
+    """Make a call, record it with its commands, and return its answer if it has one."""
 
     async def answer() -> object:
         session = client.fs.core.session_now
@@ -177,7 +191,7 @@ async def call(client: Client, name: str, *arguments: object) -> None:
     key = client.new_value()
     token = _on_send.set(partial(client.note, "sent", key=key))
     try:
-        await client.do(name, arguments, answer(), key=key, shown=lambda found: found)
+        return await client.do(name, arguments, answer(), key=key, shown=lambda found: found)
     finally:
         _on_send.reset(token)
 
@@ -237,6 +251,13 @@ async def _observe(client: Client, argument: Argument) -> object:
                 return await _read_tree(pinned, TOP)
         case "past", snapshot:
             return await _read_tree(fs.at(snapshot), absolute(calls.directory_of(snapshot)))
+        case ("times",):
+            rows = (await list_moments(fs.core, fs.core.options, at(TOP))).rows
+            return [one.version for one in rows if one.attr]
+        case "history", version:
+            top, options = await fs.stat(TOP), fs.core.options._replace(at_version=version)
+            place = components(TOP), At(top.view, top.inode)
+            return await _read_tree(PinnedView(fs.core, options, place), TOP)
         case "die", path, fatal:
             return await _die(client.cluster, absolute(path), fatal)
         case ("objects",):

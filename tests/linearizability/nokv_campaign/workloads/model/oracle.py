@@ -167,6 +167,11 @@ class Oracle:
             case "past", name:
                 snapshot = self._read(GetSnapshot(name))
                 return self._read_tree(At(snapshot.view, snapshot.inode), snapshot.version)
+            case ("times",):
+                kept = self._model.state.moment_copies()
+                return [version for version, forest in kept if self._top in forest.inodes]
+            case "history", version:
+                return self._read_tree(At(*self._top), version)
             case _:
                 return sorted(self.objects())
 
