@@ -204,6 +204,7 @@ VALUES: tuple[type[Any], ...] = (
         shipping.BackupStatus,
     ),
     *(client.Outcome, client.MergeResult, client.Conflict, client.GitRepository, client.GitCommit),
+    *(client.Timeline, client.PathState, client.Restored, client.RecentWrites),
     *(client.Draft, client.Held),
     *(client.ExportResult, client.Exported),
     *(client.Space, client.Retainer),

@@ -14,7 +14,6 @@ from nokv.admin.restore import Choices, Restored, check_allowed, restore
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.lost_clusters import unadopted
 from nokv.backup.manage import fetch, find, find_in_bucket
-from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import LATEST, Stream, choose, is_stream, worked_in
 from nokv.errors import BackupGone, ObjectStoreError, UsageError
 from nokv.objects.interface import ObjectStore
@@ -24,6 +23,7 @@ from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import check_volume
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import MemberAddress, NodeFile, make_directory
+from nokv.times import moment_text
 from nokv.types.streams import CLOCKS_APART_NS, NEWEST
 from nokv.types.values import Volume
 

@@ -34,7 +34,6 @@ from nokv.admin.restore import RESTORING_FILE, Choices
 from nokv.admin.store import ANSWER_S
 from nokv.backup.first_start import first_starts
 from nokv.backup.format import Head
-from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import Stream
 from nokv.client.admin import Admin
 from nokv.errors import (
@@ -60,6 +59,7 @@ from nokv.server.datadir import ClusterFile, MemberAddress, NodeFile
 from nokv.server.keyring import Keyring, read_keyring, write_keyring
 from nokv.server.net.keyring_exchange import fetch_keyring
 from nokv.server.tls import load_tls
+from nokv.times import moment_text
 from nokv.types.streams import NEWEST
 from nokv.types.tokens import hash_secret
 from nokv.types.values import Volume

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from nokv.admin.missing_objects import Missing, fsck, incomplete_since
 from nokv.admin.offline_state import placed_paths, reap, sources_in, with_paths
 from nokv.backup.format import pieces_of, read_head
-from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import Stream
 from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import BackupDamaged, BackupGone, DataDirectoryError
@@ -21,6 +20,7 @@ from nokv.kv.image import restore_image
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.interface import ObjectStore
 from nokv.objects.volume_marker import check_volume
+from nokv.times import moment_text
 from nokv.types.sources import Source
 from nokv.types.streams import COMPLETE, NEWEST
 

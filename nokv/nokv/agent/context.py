@@ -34,7 +34,7 @@ class Context(NamedTuple):
         if at is None:
             return cls(client, client, root_of(client))
         snapshot = client.at(at)
-        shown = components((await snapshot.info()).path)
+        shown = components(await snapshot.top())
         top = max(client.core.root, shown, key=len)
         return cls(client, snapshot, decode_name(join(top)))
 

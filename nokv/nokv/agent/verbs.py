@@ -70,7 +70,7 @@ class Verbs(Generic[C]):
 
     Args:
         fs: a connected client.
-        at: the name of a snapshot to read; None: the present.
+        at: the name of a snapshot to read, or a time such as `@14:05`; None: the present.
     """
 
     ls = Verb(arguments.Ls, reading.ls)
@@ -101,7 +101,7 @@ class Verbs(Generic[C]):
             message = f"Verbs needs a connected client, got {type(fs).__name__}"
             raise InvalidArgument(message, hint="to read a snapshot: Verbs(fs, at=NAME)")
         self.fs: C = fs
-        self._at = at
+        self._at = at and fs.at(at).name  # `@20m` must not move
 
     def perform(self, verb: Verb[Any, Any], wanted: Arguments) -> Any:  # noqa: ANN401
         """Run a verb with checked arguments. Return its answer, or a coroutine for it."""

@@ -113,14 +113,15 @@ class SnapshotName(argparse.Action):
         setattr(namespace, self.dest, values)
 
 
-def add_at(parser: argparse.ArgumentParser) -> None:
+def add_at(parser: argparse.ArgumentParser, *, times: bool = True) -> None:
     """Add the option that selects a snapshot to read; see `with_reader`."""
     parser.add_argument(
         "--at",
         action=SnapshotName,
         default="",
         metavar="SNAPSHOT",
-        help="read the state in this snapshot, under the same paths (default: the present state)",
+        help=f"read this snapshot{', or a time such as @14:05 or @20m' * times}, under the same"
+        " paths (default: the present state)",
     )
 
 

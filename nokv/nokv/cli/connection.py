@@ -9,6 +9,7 @@ import dataclasses
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -320,9 +321,12 @@ async def _connected(work: Work, options: argparse.Namespace, token: str) -> int
     show_waiting()
     limits = {"umask": own_umask()}
     with cancelled_by_signals():
-        async with connect_to(options, options.timeout, token, limits=limits) as fs:
+        async with (
+            connect_to(options, options.timeout, token, limits=limits) as fs,
+            AsyncExitStack() as stack,
+        ):
             skipped = Skipped()
-            await paths.expand(fs, options, skipped)
+            await paths.expand(fs, options, skipped, stack)
             return await work(fs, options) or skipped.code
 
 
@@ -436,7 +440,7 @@ def with_reader(
         if not options.at:
             return await work(fs, options)
         snapshot = fs.at(options.at)
-        await snapshot.info()  # report a missing snapshot once, not for each path
+        await snapshot.top()  # report a missing snapshot once, not for each path
         return await work(snapshot, options)
 
     return with_client(warning_if_partial(read), only_reads=True)

@@ -93,7 +93,9 @@ GROUPS: Final = {
         "snapshot": Command(
             "nokv.cli.namespace.snapshot", "create, schedule, list, renew and delete snapshots"
         ),
-        "rollback": Command("nokv.cli.namespace.rollback", "restore a directory from a snapshot"),
+        "rollback": Command(
+            "nokv.cli.namespace.rollback", "restore a path from a snapshot or from its history"
+        ),
         "clone": Command(
             "nokv.cli.namespace.clone_workspace",
             "create a writable copy of a directory without copying data",
@@ -122,7 +124,7 @@ GROUPS: Final = {
         ),
         "history": Command(
             "nokv.cli.namespace.history_revert",
-            "list the generations of a file that can still be read",
+            "list the earlier states of a file or directory, also a removed one",
         ),
         "revert": Command(
             "nokv.cli.namespace.history_revert", "restore an earlier generation of a file"

@@ -11,7 +11,7 @@ import argparse
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -177,16 +177,23 @@ def _split(text: str, role: Role, find: Callable[[str], Place | None]) -> tuple[
 # ---------------------------------------------------------------- patterns and snapshots
 
 
-async def expand(fs: AsyncClient, options: argparse.Namespace, onerror: OnError) -> None:
-    """Replace the operands with the plain paths that they match, in the snapshot of `--at`."""
+async def expand(
+    fs: AsyncClient, options: argparse.Namespace, onerror: OnError, stack: AsyncExitStack
+) -> None:
+    """Replace the operands with the plain paths that they match, in the state of `--at`.
+
+    `stack` holds that state, if it is a time of the history.
+    """
     from nokv.client.shell import globs
 
     shown: ReadHandle = fs
-    top = ""
+    top, times = "", set[int]()
     if at := getattr(options, "at", None):
         shown = snapshot = fs.at(at)
+        options.at = snapshot.name
+        await stack.enter_async_context(snapshot.held())
         with suppress(NotFound):  # the command reports it
-            top = (await snapshot.info()).path_text
+            top = await snapshot.top()
     for name, values, is_list in _operands(options):
         found: list[str] = []
         for word in values:
@@ -203,7 +210,17 @@ async def expand(fs: AsyncClient, options: argparse.Namespace, onerror: OnError)
                 message = f"{path} matches {len(matches)} paths, but only one is allowed"
                 raise UsageError(message, hint="give one of them")
             found += matches or [path]
+            if at and at.startswith("@") and not role.changes:
+                with suppress(NokvError):  # the command reports it
+                    times.add(await snapshot.taken_ns(found[-1]))
         setattr(options, name, found if is_list else found[0])
+    for wall_ns in sorted(times):
+        note_time(wall_ns)
+
+
+def note_time(wall_ns: int) -> None:
+    """Print which state of the history a command reads."""
+    output.note(f"reading the state of {output.moment(wall_ns)}")
 
 
 async def note_mounted(fs: ReadHandle, path: str) -> None:

@@ -26,6 +26,7 @@ from nokv.client.versions.diff import Difference
 from nokv.client.versions.file_history import Generation
 from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
 from nokv.client.versions.merging.results import Conflict, GitCommit, GitRepository, MergeResult
+from nokv.client.versions.timeline import PathState, Timeline
 from nokv.client.watch import Change, Watch
 from nokv.wire.tls import TlsFiles
 
@@ -53,6 +54,7 @@ __all__ = [
     "LogEntry",
     "MergeResult",
     "Outcome",
+    "PathState",
     "PinnedView",
     "Published",
     "RecentWrites",
@@ -60,6 +62,7 @@ __all__ = [
     "Retainer",
     "SnapshotView",
     "Space",
+    "Timeline",
     "TlsFiles",
     "Watch",
     "connect",

@@ -13,7 +13,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -21,7 +21,7 @@ from nokv.client import arguments
 from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
 from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
-from nokv.client.cluster.calls import change, on_its_shard
+from nokv.client.cluster.calls import change, is_time, needs_snapshot, on_its_shard
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.cluster.shipping import BackupStatus, backup_status
@@ -89,6 +89,7 @@ from nokv.client.versions.clones_workspaces import (
 )
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.file_history import Generation, history
+from nokv.client.versions.history_view import past_of
 from nokv.client.versions.log_lineage import Lineage, Log, Logs
 from nokv.client.versions.merging import merger
 from nokv.client.versions.merging.merger import Directory, Wishes
@@ -97,6 +98,7 @@ from nokv.client.versions.private_copies import Runs
 from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import LEASE_S, Snapshots, lease_ns
 from nokv.client.versions.stored_imports import StoredImports, may_have_imports
+from nokv.client.versions.timeline import Timeline, timeline
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -143,7 +145,7 @@ from nokv.types.commands import (
 )
 from nokv.types.copies import NO_LIMIT, Copy, CopyMode, GetQuota, QuotaReply, SetQuota
 from nokv.types.formats import PIN_BELOW_FORMAT
-from nokv.types.reads import PRESENT, BackupRow, BackupsReply, ListBackups
+from nokv.types.reads import BackupRow, BackupsReply, ListBackups
 from nokv.types.results import Made, MadeMany, Published, Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
@@ -614,7 +616,7 @@ class AsyncClient(ReadHandle):
         Args:
             source: a regular file, or a symbolic link to one.
             target: the path of the copy.
-            at: read `source` in this snapshot.
+            at: read `source` in this snapshot, or at this `@TIME`.
             replace: replace an existing file; otherwise raise AlreadyExists.
             follow: if `target` is a symbolic link, replace its file; otherwise refuse it.
 
@@ -666,7 +668,7 @@ class AsyncClient(ReadHandle):
             source_offset: where to start reading.
             target_offset: where to start writing.
             length: number of bytes; None: up to the end of the source.
-            at: read `source` in this snapshot.
+            at: read `source` in this snapshot, or at this `@TIME`.
 
         Returns:
             The number of bytes copied. It is less than `length` only at the end of the source.
@@ -902,20 +904,20 @@ class AsyncClient(ReadHandle):
         copy a directory at once, use `clone`.
 
         Args:
-            at: read the sources in this snapshot.
+            at: read the sources in this snapshot, or at this `@TIME`.
             preserve: keep modes, times and extended attributes; for root, also owners. If that
                 fails for a directory or link, `on_outcome` is called again with the error.
             keep_links: copy a source that is a link as a link, instead of following it.
             force: also copy a directory that `is_incomplete`.
         """
         rules = Rules(recursive, replace, keep_links=keep_links, force=force)
-        shown: ReadHandle = self
-        if at is not None:
-            shown = snapshot = self.at(at)
-            await snapshot.info()  # raise once if it is missing
+        past = None if at is None else self.at(at)
+        if past is not None:
+            await past.top()  # raise once if it is missing
         with reporting(on_outcome) as report:
-            tree = CopyTree(shown, at, self, rules, report)
-            await tree.run(texts(sources), texts(target)[0], on_start, preserve=preserve)
+            tree = CopyTree(past or self, past.name if past else None, self, rules, report)
+            async with past.held() if past else nullcontext():
+                await tree.run(texts(sources), texts(target)[0], on_start, preserve=preserve)
 
     async def export_tree(
         self,
@@ -1182,10 +1184,11 @@ class AsyncClient(ReadHandle):
     def at(self, snapshot: str) -> SnapshotView:
         """Return a read-only handle of a snapshot. Paths stay absolute, as in the live tree.
 
-        The handle looks the snapshot up at its first call.
+        The handle looks the snapshot up at its first call. A time such as `@14:05` or `@20m`
+        selects the newest state of [the history](../guides/get-files-back.md) up to then. Reads
+        raise VersionNotPinned if the history does not reach so far.
         """
-        options = self._options._replace(at_version=PRESENT, snapshot=snapshot)
-        return SnapshotView(self._core, options)
+        return past_of(self._core, self._options, snapshot)
 
     async def clone(
         self, source: AnyPath, target: AnyPath, *, at: str | None = None, keep_base: bool = False
@@ -1342,6 +1345,8 @@ class AsyncClient(ReadHandle):
             NotFound: the directory or the snapshot does not exist.
             NotPermitted: only the directory's owner and root may do this.
         """
+        if is_time(snapshot):
+            raise needs_snapshot()
         keep_ns = lease_ns(keep_s, hold=False)
 
         def roll_back(parent: At, name: bytes) -> Op:
@@ -1380,7 +1385,7 @@ class AsyncClient(ReadHandle):
 
         Args:
             path: the file or directory, which may have been removed; not the root.
-            at: a snapshot that contains it.
+            at: a snapshot that contains it, or a time of the history such as `@14:05`.
             only_missing: add the missing names, and leave all others as they are.
             on_recent: called with the `RecentWrites` that will go to the trash, if there are any.
             on_outcome: called for each name that was changed or has failed. A name that the caller
@@ -1390,14 +1395,16 @@ class AsyncClient(ReadHandle):
         Raises:
             NotFound: the path did not exist then; nothing was changed.
             QuotaExceeded: the result would not fit; nothing was changed.
+            VersionNotPinned: the history does not reach that time; nothing was changed.
         """
         from nokv.client.restoring.restore import restore
 
         target, past = decode_name(plain_path(path)), self.at(at)
         with reporting(on_outcome) as report:
-            return await restore(
-                self, self._options, target, past, report, on_recent, only_missing=only_missing
-            )
+            async with past.held():
+                return await restore(
+                    self, self._options, target, past, report, on_recent, only_missing=only_missing
+                )
 
     # ------------------------------------------------------------ the past
 
@@ -1423,7 +1430,8 @@ class AsyncClient(ReadHandle):
         The present can change during the comparison. To compare fixed states, use two snapshots.
 
         Args:
-            left: the name of a snapshot, or an absolute path for its present state.
+            left: the name of a snapshot, or an absolute path for its present state. `@TIME` means
+                the other side's path at that time, which is compared by name.
             right: likewise; None: the present state of the directory of the snapshot `left`.
             below: compare only this relative path, which one side may lack.
             expand: also yield the contents of added and deleted directories. Otherwise yield only
@@ -1440,15 +1448,22 @@ class AsyncClient(ReadHandle):
     async def history(self, path: AnyPath) -> list[Generation]:
         """Return the generations of a file that can still be read.
 
-        The current one comes first. Those that snapshots, clones, backups, pins and open files
-        retain follow, newest first. `revert` accepts those with `Generation.revertible`. A copy
-        made by `cite` is a separate file, so it is not listed.
+        The current one comes first. Those that the history, snapshots, clones, backups, pins and
+        open files retain follow, newest first. `revert` accepts those with `Generation.revertible`.
+        A copy made by `cite` is a separate file, so it is not listed.
 
         Raises:
-            NotFound: the file does not exist now; read it in a snapshot instead.
+            NotFound: the file does not exist now; see `timeline`.
             InvalidArgument: the path is not a regular file.
         """
         return await history(self._core, self._options, path)
+
+    async def timeline(self, path: AnyPath) -> Timeline:
+        """Return the size of a path at each time of its history, also if it was removed.
+
+        Times at which the caller could not reach it are left out. Pass `PathState.at` to `restore`.
+        """
+        return await timeline(self._core, self._options, path)
 
     async def log(self, path: AnyPath) -> Log:
         """Return the snapshots, rollbacks, accepts, merges, clones and publishes of a directory.

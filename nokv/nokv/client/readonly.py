@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -173,6 +174,19 @@ class SnapshotView(ReadOnlyHandle):
                 raise SnapshotGone(message)
             return self._take(found)
         return self._found
+
+    async def top(self) -> str:
+        """Return the topmost directory that the handle shows. Raises as `info`."""
+        return (await self.info()).path_text
+
+    async def taken_ns(self, path: AnyPath) -> int:
+        """Return the time of the state that the handle shows at a path, in ns since 1970."""
+        del path
+        return (await self.info()).created_wall_ns
+
+    def held(self) -> AbstractAsyncContextManager[None]:
+        """Keep a time of the history from expiring during a block. A snapshot has its lease."""
+        return nullcontext()
 
     def _take(self, found: SnapshotReply) -> SnapshotReply:
         self._base = without_dots(components(found.path))

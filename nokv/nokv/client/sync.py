@@ -52,6 +52,7 @@ from nokv.client.training.checkpoints import Checkpoints
 from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
+from nokv.client.versions.history_view import fixed
 from nokv.client.versions.private_copies import Runs, Work
 from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import Snapshots
@@ -621,6 +622,18 @@ class SyncSnapshotView(SyncReadOnlyHandle[SnapshotView]):
         return self._handle().name
 
     info = _sync(SnapshotView.info)
+    top = _sync(SnapshotView.top)
+    taken_ns = _sync(SnapshotView.taken_ns)
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Keep a time of the history from expiring during a block."""
+        block = self._handle().held()
+        self._owner.run(block.__aenter__())
+        try:
+            yield
+        finally:
+            self._owner.clean_up(block.__aexit__(None, None, None))
 
 
 class SyncSnapshots(Facade[Snapshots]):
@@ -812,6 +825,7 @@ class Client(SyncReadHandle[AsyncClient]):
     set_quota = _sync(AsyncClient.set_quota)
     diff = _sync_iterator(AsyncClient.diff)
     history = _sync(AsyncClient.history)
+    timeline = _sync(AsyncClient.timeline)
     log = _sync(AsyncClient.log)
     lineage = _sync(AsyncClient.lineage)
     revert = _sync(AsyncClient.revert)
@@ -867,8 +881,8 @@ class Client(SyncReadHandle[AsyncClient]):
         return SyncTokens(self._owner, self._then(attrgetter("tokens")))
 
     def at(self, snapshot: str) -> SyncSnapshotView:
-        """Return a read-only handle of a snapshot. Paths stay absolute, as in the live tree."""
-        return SyncSnapshotView(self._owner, self._then(methodcaller("at", snapshot)))
+        """Return a read-only handle of a snapshot, or of a time such as `@14:05`."""
+        return SyncSnapshotView(self._owner, self._then(methodcaller("at", fixed(snapshot))))
 
     def lock(
         self,

@@ -29,6 +29,7 @@ VIEWS: Final[dict[str, Handler]] = {
     "/files/citation": files.citation,
     "/files/raw": downloads.download,
     "/files/history": versions.history,
+    "/files/times": versions.times,
     "/files/merge": versions.past_merge,
     "/files/snapshots": versions.snapshots,
     "/files/rollback": versions.before_rollback,
@@ -45,6 +46,7 @@ CHANGES: Final[dict[str, Handler]] = {
     "/review/discard": review.discard,
     "/files/snapshots": versions.take_snapshot,
     "/files/rollback": versions.roll_back,
+    "/files/restore": versions.restore_path,
     "/files/trash": versions.restore,
 }
 """The routes of POST."""
@@ -72,7 +74,7 @@ _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "[::1]"})
 _PREFIX: Final = re.compile(r"(/[\w@~+=:-][\w@~+=:.-]*)+", re.ASCII)
 
 _FAILURES: Final = (
-    ((errors.NotFound, errors.SnapshotGone, errors.EvidenceGone), 404, "Not found"),
+    ((errors.NotFound, errors.VersionNotPinned, errors.EvidenceGone), 404, "Not found"),
     ((PermissionError, errors.ReadOnly), 403, "Not allowed"),
     ((errors.InvalidArgument, errors.TooLarge), 400, "This request is not valid"),
     ((errors.OutcomeUnknown,), 503, "This change may or may not have been made"),

@@ -7,8 +7,12 @@ from typing import Final
 
 from starlette.responses import Response
 
+from nokv.client.inner import list_retained
 from nokv.console.visits import Visit
 from nokv.errors import Unavailable
+from nokv.types.values import text_of
+
+PAGE: Final = 1000
 
 WAIT_S: Final = 2.0
 """For each question about backups. The page must also appear if the leader has just died."""
@@ -26,4 +30,8 @@ async def nodes(visit: Visit) -> Response:
 
 async def space(visit: Visit) -> Response:
     """Show where the space is. This reads the map of every file, so it has a page of its own."""
-    return visit.page("space", space=await visit.fs.space())
+    found, core = await visit.fs.space(), visit.fs.core
+    retained = sorted(await list_retained(core, core.options), key=lambda one: -one.size_bytes)
+    part, pages = visit.part(len(retained), PAGE)
+    rows = [(text_of(one.path), one) for one in retained[part]]
+    return visit.page("space", space=found, history=rows, pages=pages)

@@ -16,7 +16,7 @@ from nokv.concurrency.tasks import in_parallel
 from nokv.console import text
 from nokv.console.previews import Preview, preview
 from nokv.console.visits import Visit, child, go, url
-from nokv.errors import CrossesShard, NotADirectory, NotFound, PermissionDenied
+from nokv.errors import CrossesShard, NotADirectory, NotFound, PermissionDenied, VersionNotPinned
 from nokv.types.values import FileType, text_of
 
 PAGE: Final = 100
@@ -24,13 +24,15 @@ PAGE: Final = 100
 LINES_BEFORE: Final = 10
 """Lines that are shown before the cited ones."""
 
-_UNCOUNTED: Final = (NotFound, NotADirectory, PermissionDenied, CrossesShard)
+_UNCOUNTED: Final = (NotFound, NotADirectory, PermissionDenied, CrossesShard, VersionNotPinned)
 
 
 async def browse(visit: Visit) -> Response:
     """Show a page of a directory, or the preview of a file."""
     reader, path = visit.reader, visit.path
     attr = await reader.lstat(path)
+    if visit.get("at").startswith("@"):
+        visit.taken_ns = await visit.fs.at(visit.get("at")).taken_ns(path)
     if stat.S_ISDIR(attr.mode):
         return await _directory(visit)
     found, target = Preview(note="This is a device, a socket or a pipe."), ""

@@ -7,7 +7,7 @@ from typing import Final
 from starlette.responses import Response
 
 from nokv.agent.citations import Citation
-from nokv.client import AsyncClient, Difference, LogEntry
+from nokv.client import AsyncClient, Difference, LogEntry, Outcome, RecentWrites
 from nokv.console.cards import Cards, Side, digest
 from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
@@ -24,10 +24,35 @@ async def history(visit: Visit) -> Response:
         log = await fs.log(path)
         part, pages = visit.part(len(log.entries), PAGE)
         return visit.page("log", log=log, entries=log.entries[part], pages=pages)
+    if not await fs.exists(path):
+        return await times(visit)
     every = await fs.history(path)
     part, pages = visit.part(len(every), PAGE)
     rows = [(one, str(Citation(path, one.generation))) for one in every[part]]
     return visit.page("history", generations=rows, pages=pages, lineage=await fs.lineage(path))
+
+
+async def times(visit: Visit) -> Response:
+    """List the size of a path at each time of its history."""
+    return visit.page("times", timeline=await visit.fs.timeline(visit.path))
+
+
+async def restore_path(visit: Visit) -> Response:
+    """Restore a path from a time or a snapshot, and show what has changed or failed."""
+    failures, recent = list[Outcome](), list[RecentWrites]()
+
+    def note(outcome: Outcome) -> None:
+        if outcome.error is not None and len(failures) < PAGE:
+            failures.append(outcome)
+
+    result = await visit.fs.restore(
+        visit.path,
+        visit.get("at"),
+        only_missing=not visit.get("all"),
+        on_recent=recent.append,
+        on_outcome=note,
+    )
+    return visit.page("restored", result=result, failures=failures, recent=recent)
 
 
 async def merge_in_log(fs: AsyncClient, path: str, number: int) -> tuple[LogEntry, Side, Side]:

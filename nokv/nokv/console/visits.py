@@ -39,6 +39,8 @@ class Visit:
             self.route = self.route.removeprefix(PREFIX.get()) or "/"
         self.query = fields_of(request.scope["query_string"])
         self.form: dict[str, list[str]] = {}
+        self.taken_ns = 0
+        """The time of the state that the page shows, if that is from the history."""
         self.stack = AsyncExitStack()
         """Closed after the response is sent."""
 
@@ -150,5 +152,6 @@ _TEMPLATES: Final = jinja2.Environment(
 )
 _TEMPLATES.globals.update(url=url, child=child)
 _TEMPLATES.filters.update(age=_age, moment=_moment, duration=duration, plural=plural, size=size)
+_TEMPLATES.filters.update(utc=lambda wall_ns: _moment(wall_ns)[:19].replace("T", " ") + " UTC")
 _TEMPLATES.filters.update(user=user, filemode=stat.filemode)
 _TEMPLATES.filters.update(plain=lambda text: escape(shown(text)))  # where HTML allows no element

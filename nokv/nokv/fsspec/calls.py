@@ -72,7 +72,7 @@ async def check_name(fs: Hosted) -> None:
 
     Reads would not fail as long as a clone or a rolled-back directory keeps its state.
     """
-    if fs.at is not None:
+    if fs.at is not None and not fs.at.startswith("@"):
         known, now = cast("SnapshotView", fs.reader), fs.owner.client().at(fs.at)
         if (await known.info()).version != (await now.info()).version:
             message = f"snapshot {fs.at!r} was deleted and created again"

@@ -437,7 +437,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> dict[str, Info] | list[str]:
         """Find files, also from above the directory of a snapshot. Warn of links that it skips."""
         path, detail, reader = self._strip_protocol(path), kwargs.pop("detail", False), self.reader
-        top = decode_name((await reader.info()).path) if isinstance(reader, SnapshotView) else path
+        top = await reader.top() if isinstance(reader, SnapshotView) else path
         levels = len(components(top)) - len(components(path))
         if levels > 0 and top.startswith(f"{path.rstrip('/')}/"):
             if maxdepth is not None and maxdepth <= levels:

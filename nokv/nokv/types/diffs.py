@@ -123,6 +123,8 @@ class HolderKind(IntEnum):
     LEASE = 5
     """A lease of a session that has the file open."""
     BACKUP = 6
+    HISTORY = 7
+    """A time of the history, which is its name. Clients add these."""
 
 
 class Holder(Lenient, frozen=True):

@@ -14,13 +14,14 @@ from tests.unit.frame import source
 from nokv._guard import EXTRAS
 
 # component -> the components of this project that it may import, beside itself.
-VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging", "nokv.progress"}
+VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging", "nokv.progress", "nokv.times"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
     "nokv._signals": set(),
     "nokv.concurrency": {"nokv.errors"},
     "nokv.paging": set(),
     "nokv.progress": set(),
+    "nokv.times": {"nokv.types"},
     "nokv.types": set(),
     "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},

@@ -16,7 +16,6 @@ from typing import Final
 import msgspec
 
 from nokv.backup.format import Head, ShardImage
-from nokv.backup.moments import moment_text
 from nokv.backup.streams.catalog import NAME, Stream, listings
 from nokv.backup.streams.layout import (
     Image,
@@ -36,6 +35,7 @@ from nokv.progress import report_step
 from nokv.state.machine import Incompatible, StateMachine
 from nokv.state.ops.backup import relied_on
 from nokv.state.store.records import Position
+from nokv.times import moment_text
 from nokv.types.formats import RETENTION_FORMAT
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.streams import NEWEST

@@ -46,8 +46,8 @@ def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
 
 
 async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.backup.moments import moment_text
     from nokv.client.cluster.shipping import backup_status, flush
+    from nokv.times import moment_text
 
     if options.wait:
         await flush(fs.core, check=True)

@@ -30,7 +30,7 @@ def add_until(parser: argparse.ArgumentParser) -> None:
 
 
 def _moment(text: str) -> int:
-    from nokv.backup.moments import moment_ns
+    from nokv.times import moment_ns
 
     if text.strip().lower() == "complete":
         return COMPLETE
@@ -62,7 +62,7 @@ def print_replayed(
     reached: Iterable[Reached], missing: Iterable[Missing], volume: str, until_ns: int
 ) -> None:
     """Print until when each shard has its history, and the files that lack objects."""
-    from nokv.backup.moments import moment_text
+    from nokv.times import moment_text
 
     if until_ns != NEWEST:
         print(f"all shards stop at {moment_text(until_ns)}")

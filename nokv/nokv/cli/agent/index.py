@@ -24,7 +24,7 @@ def add_index(parser: argparse.ArgumentParser) -> None:
         " parquet or tensorboard, or not at all (none); without FORMAT, delete the rule",
     )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
-    add_at(parser)
+    add_at(parser, times=False)
     set_command(parser, with_client(_index, only_reads=True))
 
 

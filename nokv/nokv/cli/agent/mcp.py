@@ -79,7 +79,7 @@ def _run(options: argparse.Namespace) -> int:
 async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.agent.verbs import Verbs
 
-    await (fs.at(options.at).info() if options.at else fs.stat(options.root))
+    await (fs.at(options.at).top() if options.at else fs.stat(options.root))
     verbs = Verbs(fs, at=options.at or None)
     if options.listen is None:
         from nokv.agent.mcp.stdio import serve

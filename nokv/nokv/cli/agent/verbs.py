@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def add_common(parser: argparse.ArgumentParser) -> None:
     """Add the options that every verb has."""
-    add_at(parser)
+    add_at(parser, times=False)
     add_cluster(parser)
     add_flag(parser, "--json", "print the answer as one JSON object")
 

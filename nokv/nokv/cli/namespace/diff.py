@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, set_command
 from nokv.cli.connection import warn_of_placed, with_client
-from nokv.cli.paths import READ
+from nokv.cli.paths import READ, note_time
 from nokv.errors import CrossesShard, InvalidArgument, NokvError, UsageError
 from nokv.types.diffs import Changed, Seen
 
@@ -33,7 +33,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
         type=_side,
         metavar="OLD",
         help="a snapshot's name, or the path of a directory (in a mount also ./NAME), which means"
-        " its present state",
+        " its present state; or @TIME, which means NEW at that time of its history",
     )
     parser.add_argument(
         "right",
@@ -58,7 +58,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
 
 def _side(text: str) -> str:
     """Argument type: the name of a snapshot, or a path, which has a `/` or begins with `.`."""
-    is_path = "/" in text or text.startswith(".")
+    is_path = ("/" in text or text.startswith(".")) and not text.startswith("@")
     return READ.but(matches=False, follows=True, warns=False)(text) if is_path else text
 
 
@@ -69,10 +69,16 @@ def _run_diff(options: argparse.Namespace) -> int:
     if options.patch and (options.json or options.stat or options.shallow):
         raise UsageError("--patch cannot be combined with --json, --stat or --shallow")
     options.path = "/".join(name for name in options.path.split("/") if name not in {"", "."})
+    if options.left.startswith("@") and not (options.right or "").startswith("@"):
+        options.right = READ.but(matches=False, follows=True)(options.right or ".")
     return with_client(_diff, only_reads=True)(options)
 
 
 async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
+    for side, other in (("left", options.right), ("right", options.left)):
+        if (at := getattr(options, side) or "").startswith("@") and other.startswith("/"):
+            setattr(options, side, (past := fs.at(at)).name)
+            note_time(await past.taken_ns(other))
     for_part = await _hint_for_part(fs, options)
     if for_part and await fs.is_dir(options.right):
         text = f"this compares all of snapshot {options.left} with its part {options.right}"
@@ -96,6 +102,7 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise error.reworded(hint=hint) from None
     if fs.core.router.sharded:
         side = options.right or options.left
+        side = options.left if side.startswith("@") else side
         top = side if side.startswith("/") else (await fs.at(side).info()).path_text
         await warn_of_placed(fs, f"{top.rstrip('/')}/{options.path}", "the diff", "compare")
     if options.stat and not options.json:
@@ -129,9 +136,15 @@ async def _print_patch(
     """Print a patch, and name what it omits. The ignore rules of `target` decide the order."""
     from nokv.client.inner import Omitted, Tree, in_review_order, patch
 
+    trees = [
+        await (Tree.of_time(fs, side, other) if side.startswith("@") else Tree.of(fs, side))
+        for side, other in ((old, new), (new, old))
+    ]
+    if "@" in {old[0], new[0]}:
+        target = new = trees[0].path
     sources, ignored, git = await in_review_order(fs, changes, target, new)
     changes = [one for some in (sources, ignored, *git.values()) for one in some]
-    async for part in patch(changes, await Tree.of(fs, old), await Tree.of(fs, new)):
+    async for part in patch(changes, *trees):
         if isinstance(part, Omitted):
             output.note(f"not in the patch: {part.path or '.'}: {part.reason}")
         elif sys.stdout.isatty():

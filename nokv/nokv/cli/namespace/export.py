@@ -23,7 +23,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "A repeated export sends only changes. It replaces only objects that it wrote."
     add_path(parser, "path", READ.but(matches=False, follows=True), "the directory")
     parser.add_argument("url", metavar="URL", help="the target, as s3://BUCKET/PREFIX")
-    add_at(parser)
+    add_at(parser, times=False)
     add_flag(parser, "--delete", "delete the objects of earlier exports whose files are gone")
     add_flag(parser, "--allow-empty", "let --delete proceed although the directory has no files")
     add_flag(parser, "--force", "export the directory even if it is marked as incomplete")

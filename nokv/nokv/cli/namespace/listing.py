@@ -48,7 +48,7 @@ async def _top(fs: ReadHandle) -> str:
     """Return the default path: the snapshot's directory, or the root."""
     from nokv.client.readonly import SnapshotView
 
-    return (await fs.info()).path_text if isinstance(fs, SnapshotView) else "/"
+    return await fs.top() if isinstance(fs, SnapshotView) else "/"
 
 
 # ---------------------------------------------------------------- ls

@@ -207,7 +207,7 @@ def add_cat(parser: argparse.ArgumentParser) -> None:
 async def _cat(fs: AsyncClient, options: argparse.Namespace) -> int:
     snapshot = fs.at(options.at) if options.at else None
     if snapshot is not None:
-        await snapshot.info()  # report a missing snapshot once, not for each path
+        await snapshot.top()  # report a missing snapshot once, not for each path
 
     async def one(path: str) -> None:
         if path.startswith("nokv-native://"):

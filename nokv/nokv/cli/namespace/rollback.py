@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,9 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    SnapshotGone,
     UsageError,
+    quoted,
 )
 
 if TYPE_CHECKING:
@@ -32,8 +35,17 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
         " Directories below it get the quotas that they had"
         " when the snapshot was made; to change them, use `nokv quota set`."
     )
-    add_path(parser, "path", CHANGE.but(follows=True), "the directory to restore")
-    parser.add_argument("snapshot", metavar="SNAPSHOT", help="a snapshot of this directory")
+    add_path(
+        parser,
+        "path",
+        CHANGE.but(follows=True),
+        "the directory to restore; with --copy also a file",
+    )
+    parser.add_argument(
+        "snapshot",
+        metavar="SNAPSHOT",
+        help="a snapshot of this directory; with --copy also a time, such as @14:05 or @20m",
+    )
     parser.add_argument(
         "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
         help="how long to keep the replaced state, as an automatic snapshot (default: 7d)",
@@ -49,10 +61,14 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_rollback(options: argparse.Namespace) -> int:
-    if "/" in options.snapshot:
+    is_time = options.snapshot.startswith("@")
+    if "/" in options.snapshot and not is_time:
         message = f"{options.snapshot} is a path, not the name of a snapshot"
         raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
     options.copy |= options.missing
+    if is_time and not options.copy:
+        again = output.command(options, "rollback", "--copy", options.path, options.snapshot)
+        raise UsageError("a rollback to a time needs --copy or --missing", hint=again)
     if options.copy:  # a pattern would match the present names, and miss the removed ones
         options.path = CHANGE.but(follows=True, matches=False)(options.path)
     return with_client(explaining_links(_rollback))(options)
@@ -106,21 +122,31 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.times import moment_ns
+
+    past = fs.at(options.snapshot)
+    try:
+        wall_ns = await past.taken_ns(options.path)
+    except SnapshotGone as error:
+        if moment_ns(options.snapshot, time.time_ns()):
+            error.hint = f"a time begins with @: {quoted('@' + options.snapshot)}"
+        raise
     with output.status():
         done = await fs.restore(
             options.path,
-            options.snapshot,
+            past.name,
             only_missing=options.missing,
             on_recent=lambda writes: _warn(writes, "they go to the trash; restart their programs"),
             on_outcome=(failures := Failures()),
         )
     code = failures.finish()
     if options.json:
-        fields = {"snapshot": options.snapshot} | done._asdict()
+        fields = {"snapshot": options.snapshot, "wall_ns": wall_ns} | done._asdict()
         output.line(output.named("path", options.path) | fields)
         return code
     counts = ", ".join(f"{n:,} {kind}" for kind, n in done._asdict().items() if n)
-    state = f"{'partly ' if code else ''}restored from snapshot {options.snapshot}"
+    source = output.moment(wall_ns) if past.name.startswith("@") else f"snapshot {past.name}"
+    state = f"{'partly ' if code else ''}restored from {source}"
     print(f"{output.shown(options.path)} is {state}: {counts or 'nothing was changed'}")
     if done.replaced or done.removed:
         listing = output.command(options, "trash", "list", options.path)

@@ -25,6 +25,7 @@ from nokv.client.paths import at as address
 from nokv.errors import (
     CrossesShard,
     DeadlineExceeded,
+    InvalidArgument,
     NotFound,
     NotReady,
     NotSupported,
@@ -70,6 +71,17 @@ T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Awaitable[Any]])
 
 
+def is_time(at: object) -> bool:
+    """Return whether `at` names a time of the history. No snapshot's name begins with `@`."""
+    return isinstance(at, str) and at.startswith("@")
+
+
+def needs_snapshot() -> InvalidArgument:
+    """Return the error for a time where only a snapshot works."""
+    hint = "restore it with nokv rollback --copy, or copy it with nokv cp -a --at @TIME"
+    return InvalidArgument("this needs a snapshot, not a time of the history", hint=hint)
+
+
 def on_its_shard(*, first: bool = False) -> Callable[[M], M]:
     """Wrap a method of a handle whose first argument is a path.
 
@@ -90,8 +102,8 @@ def on_its_shard(*, first: bool = False) -> Callable[[M], M]:
             def about() -> object:
                 return address(path), kwargs.get("predicates", ())
 
-            if self._options.snapshot and self._options.at_version == PRESENT:
-                await self.info()  # the snapshot's version says which shard has it
+            if self._options.snapshot:
+                await self._at(path)  # finds the version, which determines the shard
             return await on_shard(self._core, self._options, about, work, ask=first)
 
         return cast("M", call)
@@ -151,7 +163,9 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
     except NotFound as error:
         if not options.snapshot:
             raise
-        raise error.reworded(f"{error.message} in snapshot {options.snapshot!r}") from None
+        name = options.snapshot
+        where = f"at {name[1:]}" if is_time(name) else f"in snapshot {name!r}"
+        raise error.reworded(f"{error.message} {where}") from None
     except NotSupported:  # the cluster may have been upgraded since this client connected
         if getattr(read, "foreign", True) or not await core.speaks(FOREIGN_FORMAT):
             raise
@@ -242,6 +256,8 @@ async def find_snapshot(core: Core, options: Options, name: str) -> SnapshotRepl
     Raises:
         NotFound: the snapshot does not exist or has expired.
     """
+    if is_time(name):
+        raise needs_snapshot()
     query = Query(options.caller or core.caller, GetSnapshot(name))
 
     async def look(one: Core) -> SnapshotReply:
@@ -286,6 +302,9 @@ async def reading_snapshots(
 async def _out_of_snapshot(core: Core, options: Options) -> VersionNotPinned:
     """Return the error for a read whose version is not retained: find out why it is not."""
     name = options.snapshot
+    if is_time(name):
+        message = f"the history of this path does not reach {name[1:]}"
+        return VersionNotPinned(message, hint="list its times: nokv history PATH")
     try:
         gone = (await find_snapshot(core, options, name)).version != options.at_version
     except NotFound:

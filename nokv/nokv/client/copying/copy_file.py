@@ -27,9 +27,9 @@ from nokv.client.paths import (
     split_file,
 )
 from nokv.client.paths import at as address
-from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.versions.clones_workspaces import followed
+from nokv.client.versions.history_view import past_of
 from nokv.errors import (
     CopyTooLarge,
     GenerationMismatch,
@@ -132,8 +132,7 @@ async def copy_range(
 
 
 async def _origin(core: Core, options: Options, path: AnyPath, at: str | None) -> Origin:
-    past = options._replace(snapshot=at or "")
-    handle = ReadHandle(core, options) if at is None else SnapshotView(core, past)
+    handle = ReadHandle(core, options) if at is None else past_of(core, options, at)
     where, version = await handle.locate(path)
     return Origin(where, version, await handle.stat(path))
 

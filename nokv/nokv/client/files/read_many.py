@@ -113,15 +113,16 @@ async def plan(core: Core, paths: Iterable[AnyPath], locate: Locate) -> AsyncIte
     together = await core.speaks(MAPS_FORMAT)
     coming, position = iter(paths), 0
     while batch := list(islice(coming, MAPS_MAX)):
-        places = []
+        places, versions = [], set()
         for path in batch:
             check("read_many", "path", "AnyPath", path)
             at, options = await locate(path)
             places.append(at)
+            versions.add(options.at_version)
         while batch:
             maps: Sequence[BodyMapReply | None] = (None,)
             shard = 0
-            if together:
+            if together and len(versions) == 1:
                 request = BodyMaps(tuple(places), options.at_version)
                 with suppress(CrossesShard):  # several shards have them: read each by itself
                     work = partial(query_version, options=options, read=request)

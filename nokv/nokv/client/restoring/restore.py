@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import PurePosixPath
 from posixpath import dirname
 
+from nokv.client.cluster.calls import is_time
 from nokv.client.cluster.options import Options
 from nokv.client.paths import at, split
 from nokv.client.readonly import SnapshotView
@@ -19,7 +20,7 @@ from nokv.client.trees.outcomes import Report
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.clones_workspaces import clone_to, view_at
 from nokv.client.versions.stored_imports import StoredImports
-from nokv.errors import CrossesShard, Forbidden, NotFound, PermissionDenied
+from nokv.errors import CrossesShard, NotFound, PermissionDenied, VersionNotPinned
 from nokv.types.values import Attr
 from nokv.types.views import SnapshotReply
 
@@ -48,14 +49,15 @@ async def restore(
 ) -> Restored:
     """Restore a path; see `AsyncClient.restore`."""
     _, name = split(path)  # refuses the root
-    source = await path_in(fs, shown := await past.info(), path)
+    shown = await past.top()
+    source = path if is_time(past.name) else await path_in(fs, await past.info(), path)
     if source is None:
-        hint = f"it has the directory {shown.path_text}"
+        hint = f"it has the directory {shown}"
         raise NotFound(f"{past.name} does not have {path}", hint=hint)
     top = await _step(fs, options, past, source, path, await past.lstat(source))
     missing = await _missing_parents(fs, options, past, top)
     base = (missing[0] if missing else top).parent
-    if top.is_workspace and top.now is None and source == shown.path_text:
+    if top.is_workspace and top.now is None and source == shown and not is_time(past.name):
         with suppress(CrossesShard, PermissionDenied):  # a clone also keeps owners and quotas
             await fs.mkdir(base, parents=True, exist_ok=True)
             await clone_to(fs.core, options, source, at(base), name, past.name)
@@ -85,12 +87,17 @@ async def _step(
 ) -> Step:
     now, is_workspace = await look_up(fs, target, follow=False), False
     if is_directory(was):
-        with suppress(Forbidden):  # the top of a token's scope, which exists
-            if above := await look_up(past, dirname(source)) if not is_directory(now) else None:
-                is_workspace = above.view != was.view
-            else:
-                is_workspace = await view_at(fs.core, options, was) is not None
+        if above := await _shown(past, dirname(source)):
+            is_workspace = above.view != was.view
+        elif not is_directory(now):
+            is_workspace = await view_at(fs.core, options, was) is not None
     return Step(source, target, was, now, is_workspace)
+
+
+async def _shown(past: SnapshotView, directory: str) -> Attr | None:
+    with suppress(PermissionError, VersionNotPinned):
+        return await look_up(past, directory)
+    return None
 
 
 async def _missing_parents(
@@ -99,7 +106,7 @@ async def _missing_parents(
     """Return the removed directories above a name that the past shows, the outermost first."""
     found: list[Step] = []
     while step.now is None and await look_up(fs, step.parent, follow=False) is None:
-        if (was := await look_up(past, source := dirname(step.source))) is None:
+        if (was := await _shown(past, source := dirname(step.source))) is None:
             break
         found.append(step := await _step(fs, options, past, source, step.parent, was))
     return found[::-1]

@@ -26,6 +26,8 @@ from nokv.errors import (
     NotPermitted,
     NotSupported,
     Remedy,
+    SnapshotGone,
+    VersionNotPinned,
 )
 from nokv.progress import report_count
 from nokv.types.values import At, Attr, FileType
@@ -91,10 +93,10 @@ async def listed(
                 else:
                     yield item
                 entry = await anext(entries, None)
-        except (NotFound, NotADirectory, NotPermitted, *SKIPPED) as error:
-            if report is None or directory is top:
+        except (NotFound, NotADirectory, NotPermitted, VersionNotPinned, *SKIPPED) as error:
+            if report is None or directory is top or isinstance(error, SnapshotGone):
                 raise
-            if isinstance(error, (NotPermitted, *SKIPPED)):
+            if isinstance(error, (NotPermitted, VersionNotPinned, *SKIPPED)):
                 report.add(directory, "failed", error, directory.source)
         waiting.extend(reversed(below))
 

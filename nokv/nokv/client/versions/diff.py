@@ -17,6 +17,7 @@ from nokv.client.arguments import check
 from nokv.client.cluster.calls import (
     ask,
     find_snapshot,
+    is_time,
     reading_snapshots,
     snapshot_address,
 )
@@ -29,6 +30,7 @@ from nokv.client.paths import (
     relative,
 )
 from nokv.client.reads import Part
+from nokv.client.versions.history_view import past_of
 from nokv.errors import (
     InvalidArgument,
     NotADirectory,
@@ -146,8 +148,23 @@ class Comparison(Part):
     async def _sides(
         self, left: AnyPath, right: AnyPath | At | None, below: tuple[bytes, ...]
     ) -> tuple[_Side, _Side]:
+        if is_time(left):
+            return await self._then_and_now(str(left), right, below)
+        if is_time(right):
+            return (await self._then_and_now(str(right), left, below))[::-1]
         one = await self._side(left, below)
         return one, await (self._now(left, below) if right is None else self._side(right, below))
+
+    async def _then_and_now(
+        self, at: str, path: AnyPath | At | None, below: tuple[bytes, ...]
+    ) -> tuple[_Side, _Side]:
+        if path is None or isinstance(path, At) or (isinstance(path, str) and path[:1] != "/"):
+            message = "a time can be compared only with a path"
+            raise InvalidArgument(message, hint="nokv diff @TIME PATH")
+        past = past_of(self._core, self._options, at)
+        top, version = await past.locate(path)
+        then = _Side(structs.replace(top, path=top.path + below), version, past.name)
+        return then, await self._side(path, below)
 
     def _reading(self, *sides: _Side) -> AbstractAsyncContextManager[None]:
         snapshots = [(side.snapshot, side.version) for side in sides]
@@ -180,28 +197,34 @@ class Comparison(Part):
     ) -> list[DiffRow]:
         """Return all rows, ordered by path. `is_name`: the sides are one name, perhaps of files."""
         rows: list[DiffRow] = []
-        try:
-            await self._collect(one, two, rows)
-        except InvalidArgument:
-            a, b = [
-                (await self._ask(GetAttr(side.at, side.version), AttrReply)).attr
-                for side in (one, two)
-            ]
-            are_directories = file_type(a) == file_type(b) == FileType.DIRECTORY
-            if a.inode == b.inode or not (are_directories or is_name):
-                raise
-            if are_directories:
-                await self._by_name(one, two, b"", rows, set(), set())
-                rows += _changed(b"", _seen(a), _seen(b), await self._what(one, a, two, b))
-            else:
-                was, now = await self._counted(one, a, b), await self._counted(two, b, a)
-                rows += _changed(b"", was, now, await self._what(one, a, two, b))
+        if is_time(one.snapshot) or is_time(two.snapshot):
+            await self._unrelated(one, two, rows)
         else:
-            rows = await self._replaced(one, two, rows)
+            try:
+                await self._collect(one, two, rows)
+            except InvalidArgument:
+                a, b = await self._attr(one), await self._attr(two)
+                are_directories = file_type(a) == file_type(b) == FileType.DIRECTORY
+                if a.inode == b.inode or not (are_directories or is_name):
+                    raise
+                await self._unrelated(one, two, rows)
+            else:
+                rows = await self._replaced(one, two, rows)
         if expand:
             await self._expand(one, two, rows)
         rows.sort(key=_order)
         return rows
+
+    async def _attr(self, side: _Side) -> Attr:
+        return (await self._ask(GetAttr(side.at, side.version), AttrReply)).attr
+
+    async def _unrelated(self, one: _Side, two: _Side, rows: list[DiffRow]) -> None:
+        """Add the differences of two files or directories that the nodes cannot compare."""
+        a, b = await self._attr(one), await self._attr(two)
+        if file_type(a) == file_type(b) == FileType.DIRECTORY:
+            await self._by_name(one, two, b"", rows, set(), set())
+        was, now = await self._counted(one, a, b), await self._counted(two, b, a)
+        rows += _changed(b"", was, now, await self._what(one, a, two, b))
 
     async def _side(self, where: AnyPath | At, below: tuple[bytes, ...]) -> _Side:
         if isinstance(where, At):
@@ -355,6 +378,8 @@ class Comparison(Part):
         """Compare two files of one size. Read them if one has no SHA-256, as from a mount."""
         if a.sha256 and b.sha256:
             return a.sha256 == b.sha256
+        if (a.inode, a.generation) == (b.inode, b.generation):
+            return True
 
         async def read(side: _Side, attr: Attr, offset: int) -> bytes:
             core = await self._core.shards.core(shard_of(attr.view, attr.inode))

@@ -16,7 +16,9 @@ from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
 from nokv.client.paths import AnyPath, at, components
 from nokv.client.versions.clones_workspaces import followed
+from nokv.client.versions.moments import list_moments
 from nokv.client.versions.snapshots import snapshot_pages
+from nokv.client.versions.timeline import labels
 from nokv.errors import (
     CrossesShard,
     NotADirectory,
@@ -40,7 +42,7 @@ from nokv.types.reads import (
     GetAttr,
 )
 from nokv.types.shards import shard_of
-from nokv.types.values import FileType
+from nokv.types.values import At, Attr, FileType
 from nokv.types.views import SnapshotReply
 
 _NOT_SHOWN: Final = (
@@ -72,7 +74,7 @@ class Generation(NamedTuple):
     """When it was published, in ns since 1970; 0: no longer known."""
     sha256: bytes
     holders: tuple[Holder, ...]
-    """The snapshots, clones, sessions and backups that retain it."""
+    """The snapshots, clones, sessions and backups that retain it, and its last time in history."""
     where: tuple[int, int, int]
     """(view, inode, version) at which it can be read; version 0: the present."""
 
@@ -95,7 +97,8 @@ async def history(core: Core, options: Options, path: AnyPath) -> list[Generatio
             key = row.generation, row.inode
             known = rows.get(key)
             rows[key] = row if known is None else _both(known, row)
-    async for row in _at_same_path(core, options, path, list(rows.values())):
+    further = [row async for row in _at_same_path(core, options, path, list(rows.values()))]
+    for row in further + await _in_history(core, options, path, list(rows.values())):
         key = row.generation, row.inode
         rows[key] = _both(rows[key], row) if key in rows else row
     found = [_generation(row) for row in rows.values()]
@@ -113,7 +116,10 @@ def _both(known: Showing, row: Showing) -> Showing:
         return is_pinned, not one.version, one.version
 
     holders = dict.fromkeys(known.holders + row.holders)
-    return structs.replace(max(known, row, key=rank), holders=tuple(holders))
+    best, dated = max(known, row, key=rank), known if known.wall_ns else row
+    return structs.replace(
+        best, holders=tuple(holders), session=dated.session, wall_ns=dated.wall_ns
+    )
 
 
 def _generation(row: Showing) -> Generation:
@@ -130,6 +136,35 @@ def _generation(row: Showing) -> Generation:
         tuple(holder for holder in row.holders if holder.kind != HolderKind.LIVE),
         (row.view, row.inode, row.version),
     )
+
+
+def _showing(attr: Attr, version: int, holder: Holder) -> Showing:
+    return Showing(
+        attr.view, attr.inode, version, attr.generation, attr.size, attr.mtime_ns, attr.ctime_ns,
+        attr.uid, attr.gid, attr.sha256, attr.body, (holder,),
+    )  # fmt: skip
+
+
+async def _in_history(
+    core: Core, options: Options, path: AnyPath, known: list[Showing]
+) -> list[Showing]:
+    """Return the earlier generations that the history shows at a path, each at its last time."""
+    rows, found = (await list_moments(core, options, at(path))).rows, list[Showing]()
+    seen = {(row.generation, row.inode) for row in known if _generation(row).live}
+    for label, one in zip(labels(rows)[::-1], rows[::-1], strict=True):
+        attr, past = one.attr, options._replace(at_version=one.version)
+        if (
+            attr
+            and file_type(attr) == FileType.REGULAR
+            and (attr.generation, attr.inode) not in seen
+        ):
+            with suppress(*_NOT_SHOWN):
+                await ask(
+                    core, past, Access(At(attr.view, attr.inode), os.R_OK, one.version), object
+                )
+                seen.add((attr.generation, attr.inode))
+                found.append(_showing(attr, one.version, Holder(HolderKind.HISTORY, label)))
+    return found
 
 
 async def _at_same_path(
@@ -153,11 +188,7 @@ async def _at_same_path(
             attr = (await ask(core, options, GetAttr(there, snapshot.version), AttrReply)).attr
             await ask(core, options, Access(there, os.R_OK, snapshot.version), object)
             if file_type(attr) == FileType.REGULAR:
-                return Showing(
-                    attr.view, attr.inode, snapshot.version, attr.generation, attr.size,
-                    attr.mtime_ns, attr.ctime_ns, attr.uid, attr.gid, attr.sha256, attr.body,
-                    (holder,),
-                )  # fmt: skip
+                return _showing(attr, snapshot.version, holder)
         return None
 
     async for page in snapshot_pages(home, options):

@@ -18,6 +18,7 @@ from nokv.client.files.read import read_at
 from nokv.client.paths import at as address
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.reads import Part, ReadHandle
+from nokv.client.versions.history_view import past_of
 from nokv.client.versions.merging.merger import Directory, find_base
 from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
@@ -71,6 +72,11 @@ class Tree(Part):
         core, options = _parts(fs)
         found = await Snapshots(core, options).get(side)
         return cls(fs, found.path_text, snapshot_address(core, found, ()), found.version)
+
+    @classmethod
+    async def of_time(cls, fs: ReadHandle, at: str, path: str) -> Tree:
+        """Return a directory at a time of its history."""
+        return cls(fs, path, *await past_of(*_parts(fs), at).locate(path))
 
     @classmethod
     async def of_base(cls, fs: ReadHandle, clone: str, origin: str) -> Tree:

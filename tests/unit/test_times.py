@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from nokv.backup.moments import moment_ns, moment_text
+from nokv.times import moment_ns, moment_text
 
 NOW_NS = 1_799_078_400 * 10**9
 """2027-01-04 16:00 UTC."""

@@ -1,4 +1,4 @@
-"""Moments as people write them: `2027-01-04 14:05`, `14:05 UTC`, `10m`."""
+"""Times as people write them: `2027-01-04 14:05`, `14:05 UTC`, `10m`."""
 
 from __future__ import annotations
 
@@ -24,6 +24,13 @@ _CLOCK: Final = re.compile(
 def moment_text(wall_ns: int) -> str:
     """Return a time in UTC, as `moment_ns` reads it; with microseconds if it has any."""
     return f"{(_EPOCH + timedelta(microseconds=wall_ns // 1000)).replace(tzinfo=None)} UTC"
+
+
+def local_text(wall_ns: int, *, exact: bool = False) -> str:
+    """Return a local time as one word, with its zone if the end of summer time repeats it."""
+    local = datetime.fromtimestamp(wall_ns // 10**9).replace(microsecond=wall_ns // 1000 % 10**6)  # noqa: DTZ006
+    shown = local.astimezone() if local.fold else local
+    return shown.isoformat(timespec="microseconds" if exact else "seconds")
 
 
 def moment_ns(text: str, now_ns: int) -> int | None:

@@ -1,0 +1,96 @@
+"""`fs.timeline`: the size of a path at each time of its history."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from nokv.client.cluster.calls import ask
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.entries import file_type
+from nokv.client.paths import AnyPath, at, shown_path
+from nokv.client.reads import ReadHandle
+from nokv.client.trees.walk import look_up
+from nokv.client.versions.moments import list_moments
+from nokv.times import local_text
+from nokv.types.moments import HOUR_NS, Moment
+from nokv.types.reads import GetUsage, UsageReply
+from nokv.types.values import FileType
+
+PAUSE_NS: Final = 150 * 10**9
+"""Losses that are so close in time count as one removal."""
+
+
+class PathState(NamedTuple):
+    """A path at one time."""
+
+    at: str
+    """Selects this state in `fs.at` and `fs.restore`, in this time zone; empty for the present."""
+    wall_ns: int
+    file_type: FileType | None
+    """None if the path did not exist."""
+    entries: int
+    """Names below a directory, at any depth. Directories on other shards count as empty."""
+    size_bytes: int
+
+
+class Timeline(NamedTuple):
+    """The history of a path."""
+
+    states: tuple[PathState, ...]
+    """The oldest comes first, and the present last."""
+    suggested: PathState | None
+    """The last state before the path shrank or was removed."""
+    is_removal: bool
+    """Whether it then lost names, so that `only_missing` brings them back."""
+    is_on: bool
+    """Whether further states are kept."""
+
+
+def labels(rows: Sequence[Moment]) -> list[str]:
+    """Return the shortest time that selects each state."""
+    shared = {a.version for a, b in pairwise(rows) if b.wall_ns - a.wall_ns < 10**9}
+    shared |= {one.version for one in rows[-1:] if time.time_ns() - one.wall_ns < 10**9}
+    return [f"@{local_text(one.wall_ns, exact=one.version in shared)}" for one in rows]
+
+
+async def timeline(core: Core, options: Options, path: AnyPath) -> Timeline:
+    """Return the states of a path; see `AsyncClient.timeline`."""
+    now = await look_up(ReadHandle(core, options), shown_path(path))
+    listed = await list_moments(core, options, at(path, follow=now is not None))
+    states = [
+        PathState(label, one.wall_ns, one.attr and file_type(one.attr), one.entries, one.size_bytes)
+        for label, one in zip(labels(listed.rows), listed.rows, strict=True)
+    ]
+    kind, usage = now and file_type(now), UsageReply(0, now.size if now else 0)
+    if kind == FileType.DIRECTORY:
+        usage = await ask(core, options, GetUsage(at(path)), UsageReply)
+    states.append(PathState("", time.time_ns(), kind, usage.entries, usage.bytes))
+    removal = before_loss(states, [one.entries + bool(one.file_type) for one in states])
+    suggested = removal or before_loss(states, [one.size_bytes for one in states])
+    return Timeline(tuple(states), suggested, removal is not None, listed.is_on)
+
+
+def before_loss(states: Sequence[PathState], sizes: Sequence[int]) -> PathState | None:
+    """Return the state before the last notable loss, which may span several states.
+
+    A loss is notable if it leaves nothing, or has a tenth of the largest one. So a temporary file
+    that disappears before or after an accident does not mislead.
+    """
+    losses = [before - after for before, after in pairwise(sizes)]
+    least = max(1, max(losses, default=0) / 10)
+    notable = [n for n, loss in enumerate(losses) if loss >= least or 0 < loss == sizes[n]]
+    if not notable:
+        return None
+    first = notable[-1]
+    for n in reversed(range(first)):
+        if losses[n] < 0:
+            break
+        gap_ns = states[first + 1].wall_ns - states[n + 1].wall_ns
+        is_adjacent = n == first - 1 and gap_ns <= HOUR_NS + PAUSE_NS  # only hours may be left
+        if losses[n] and (gap_ns <= PAUSE_NS or (is_adjacent and losses[n] >= least)):
+            first = n
+    return states[first]
