@@ -97,7 +97,6 @@ def test_one_time_covers_all_shards(cluster, root, run):
     assert dict(root.read_many(list(files))) == files
     run("rm", "/both/far/f")
     root.shards.rmdir("/both/far")
-    (failed,) = outcomes = [None]
-    root.restore("/both", at, on_outcome=outcomes.append)
-    print(outcomes, root.listdir("/both"))
-    assert outcomes[-1].error
+    run("rm", "/both/near")
+    run("rollback", "--copy", "/both", at, code=1)
+    assert root.listdir("/both") == ["near"]

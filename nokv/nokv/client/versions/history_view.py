@@ -12,11 +12,11 @@ from nokv.client.cluster.calls import is_time, needs_snapshot
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import Entry
-from nokv.client.paths import AnyPath, Components, components, decode_name, join
+from nokv.client.paths import AnyPath, Components, components, decode_name, join, without_dots
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.versions.moments import holding, list_moments
-from nokv.errors import InvalidArgument, NokvError, NotFound, SnapshotGone, VersionNotPinned, quoted
+from nokv.errors import InvalidArgument, NokvError, NotFound, VersionNotPinned, quoted
 from nokv.times import local_text, moment_ns, moment_text
 from nokv.types.moments import Moment
 from nokv.types.reads import PRESENT
@@ -142,7 +142,7 @@ class HistoryView(SnapshotView):
 
     async def _choose(self, parts: Components) -> Moment:
         listed = await list_moments(self._core, self._options, At(path=parts, follow=False))
-        path, rows = decode_name(join(parts)), listed.rows
+        path, rows = decode_name(join(without_dots(parts))), listed.rows
         if not rows:
             raise VersionNotPinned("{} has no history", path, hint=why_empty(is_on=listed.is_on))
         earlier = {one.version: one for one in rows if one.wall_ns < self._end_ns}
@@ -152,7 +152,7 @@ class HistoryView(SnapshotView):
             raise VersionNotPinned(message, path, hint=hint)
         version = self._versions.setdefault(shard_of(rows[0].version), max(earlier))
         if version not in earlier:
-            raise SnapshotGone("the history of {} no longer has that time", path, hint=hint)
+            raise VersionNotPinned("the history of {} lacks that time", path, hint=hint)
         return earlier[version]
 
 

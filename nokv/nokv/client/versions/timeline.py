@@ -18,7 +18,7 @@ from nokv.client.versions.moments import list_moments
 from nokv.times import local_text
 from nokv.types.moments import HOUR_NS, Moment
 from nokv.types.reads import GetUsage, UsageReply
-from nokv.types.values import FileType
+from nokv.types.values import Attr, FileType
 
 PAUSE_NS: Final = 150 * 10**9
 """Losses that are so close in time count as one removal."""
@@ -62,16 +62,20 @@ async def timeline(core: Core, options: Options, path: AnyPath) -> Timeline:
     now = await look_up(ReadHandle(core, options), shown_path(path))
     listed = await list_moments(core, options, at(path, follow=now is not None))
     states = [
-        PathState(label, one.wall_ns, one.attr and file_type(one.attr), one.entries, one.size_bytes)
+        PathState(label, one.wall_ns, _type(one.attr), one.entries, one.size_bytes)
         for label, one in zip(labels(listed.rows), listed.rows, strict=True)
     ]
-    kind, usage = now and file_type(now), UsageReply(0, now.size if now else 0)
+    kind, usage = _type(now), UsageReply(0, now.size if now else 0)
     if kind == FileType.DIRECTORY:
         usage = await ask(core, options, GetUsage(at(path)), UsageReply)
     states.append(PathState("", time.time_ns(), kind, usage.entries, usage.bytes))
     removal = before_loss(states, [one.entries + bool(one.file_type) for one in states])
     suggested = removal or before_loss(states, [one.size_bytes for one in states])
     return Timeline(tuple(states), suggested, removal is not None, listed.is_on)
+
+
+def _type(attr: Attr | None) -> FileType | None:
+    return None if attr is None else file_type(attr)
 
 
 def before_loss(states: Sequence[PathState], sizes: Sequence[int]) -> PathState | None:
