@@ -90,7 +90,10 @@ def test_one_time_covers_all_shards(cluster, root, run):
     record(cluster)
     at = root.at("@now").name
     run("rm", *files)
-    assert dict(root.at(at).read_many(list(files))) == files
+    with (past := root.at(at)).held():
+        assert dict(past.read_many(list(files))) == files
+        assert past.taken_ns("/both") < past.taken_ns("/both/far")
+        assert (past.top(), past.is_incomplete("/both")) == ("/", False)
     run("cp", "-a", "--at", at, "/both", "/copy")
     assert root.read("/copy/far/f") == files["/both/far/f"]
     run("rollback", "--copy", "/both", at)

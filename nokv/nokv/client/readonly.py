@@ -8,7 +8,8 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
-from nokv.client.cluster.calls import find_snapshot, snapshot_address
+from nokv.client.arguments import checked
+from nokv.client.cluster.calls import find_snapshot, is_time, snapshot_address
 from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -161,6 +162,7 @@ class SnapshotView(ReadOnlyHandle):
 
         Raises:
             SnapshotGone: the snapshot does not exist.
+            InvalidArgument: the handle shows a time of the history.
         """
         if self._found is None:
             options = self._options
@@ -177,11 +179,17 @@ class SnapshotView(ReadOnlyHandle):
 
     async def top(self) -> str:
         """Return the topmost directory that the handle shows. Raises as `info`."""
+        if is_time(self.name):
+            return decode_name(join(self._core.root))
         return (await self.info()).path_text
 
+    @checked
     async def taken_ns(self, path: AnyPath) -> int:
         """Return the time of the state that the handle shows at a path, in ns since 1970."""
-        del path
+        return await self._taken_ns(components(path))
+
+    async def _taken_ns(self, parts: Components) -> int:
+        del parts
         return (await self.info()).created_wall_ns
 
     def held(self) -> AbstractAsyncContextManager[None]:

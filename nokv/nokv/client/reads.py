@@ -22,6 +22,7 @@ from nokv.client.cluster.calls import (
     change,
     count_volume,
     find_snapshot,
+    is_time,
     on_its_shard,
     with_placed,
 )
@@ -621,6 +622,8 @@ class ReadHandle:
 
         In a snapshot, the answer describes the workspace when the snapshot was created.
         """
+        if is_time(self._options.snapshot):  # the history does not record the mark
+            return False
         if name := self._options.snapshot:
             view = (await self.stat(path)).view
             return view in (await find_snapshot(self._core, self._options, name)).incomplete

@@ -138,7 +138,18 @@ def test_the_same_names() -> None:
     assert names(Checkpoints) == names(SyncCheckpoints)
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
-    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
+    changes -= {
+        "trash",
+        "shards",
+        "runs",
+        "diff",
+        "history",
+        "log",
+        "lineage",
+        "timeline",
+        "tokens",
+        "sources",
+    }
     changes -= {"status", "backups", "backup_status"}
     assert changes - {"export_tree", "space", "schedules", "drafts", "checkpoints"} == set(CHANGES)
     for name in names(AsyncClient) - {

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
-from nokv.client.cluster.calls import is_time, needs_snapshot
+from nokv.client.cluster.calls import is_time
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import Entry
@@ -22,7 +22,6 @@ from nokv.types.moments import Moment
 from nokv.types.reads import PRESENT
 from nokv.types.shards import shard_of
 from nokv.types.values import At
-from nokv.types.views import SnapshotReply
 
 SKEW_NS: Final = 60 * 10**9
 """How far the leader's clock may be ahead of this machine's."""
@@ -72,22 +71,8 @@ class HistoryView(SnapshotView):
         self._holds: AsyncExitStack | None = None
         self._held: set[int] = set()
 
-    async def info(self) -> SnapshotReply:
-        """Raise InvalidArgument, because a time is not a snapshot."""
-        raise needs_snapshot()
-
-    async def top(self) -> str:
-        """Return the root."""
-        return decode_name(join(self._core.root))
-
-    async def taken_ns(self, path: AnyPath) -> int:
-        """Return the time of the state that the handle shows at a path, in ns since 1970."""
-        return (await self._start(components(path)))[1].wall_ns
-
-    async def is_incomplete(self, path: AnyPath) -> bool:
-        """Return False: the history does not record the marks of write-back."""
-        del path
-        return False
+    async def _taken_ns(self, parts: Components) -> int:
+        return (await self._start(parts))[1].wall_ns
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
