@@ -64,6 +64,7 @@ def test_the_suggested_command_brings_files_back(cluster, root, run, monkeypatch
         (at,) = (row["at"] for row in rows if row["suggested"])
         assert run("ls", "--at", at, top) == "a\nd\n"
         assert run("cat", "--at", at, f"{home}/*/d/b") == "b" * 9000
+        assert "D  d/b" in run("diff", at, top)
         run("rollback", top, at, code=2)
         run("rollback", "--copy", top, "@3d", code=1)
         run("history", f"{home}/never", code=1)
@@ -76,9 +77,22 @@ def test_the_suggested_command_brings_files_back(cluster, root, run, monkeypatch
             ("rollback", "--copy", home, at),
         ):
             fs.write_bytes(f"{top}/a", b"two\n")
-            assert run("diff", "--patch", at, top).endswith("-one\n+two\n")
+            for path in (top, f"{top}/a"):
+                assert run("diff", "--patch", at, path).endswith("-one\n+two\n")
             run(*words)
             assert fs.read(f"{top}/a") == b"one\n"
+
+
+def test_a_directory_that_was_placed_since_gets_copies(root):
+    root.mkdir("/moved")
+    root.publish("/moved/d", {"f": b"f" * 9000})
+    root.link("/moved/d/f", "/moved/d/g")
+    root.snapshots.create("/moved", "unplaced")
+    root.remove_tree("/moved/d")
+    root.shards.mkdir("/moved/d", root.shards.add())
+    assert root.restore("/moved", "unplaced").added == 2
+    assert (root.read("/moved/d/f"), root.stat("/moved/d/g").nlink) == (b"f" * 9000, 2)
+    assert not any(root.restore("/moved", "unplaced"))
 
 
 def test_one_time_covers_all_shards(cluster, root, run):

@@ -181,6 +181,8 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(Workspaces, "list", {})
     yield Call(Workspaces, "own_bytes", {"view": 0})
     yield Call(Workspaces, "is_incomplete", {"path": "/f"})
+    yield Call(Workspaces, "forget_history", {"path": "/w"})
+    yield Call(Workspaces, "set_history", {"path": "/w", "is_on": True})
     yield Call(Workspaces, "delete", {"path": "/w"})
     yield Call(TrashCan, "put", {"path": "/gone", "missing_ok": True})
     yield Call(TrashCan, "list", {})

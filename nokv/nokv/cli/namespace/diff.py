@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import posixpath
 import re
 import sys
 from contextlib import suppress
@@ -79,6 +80,10 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
         if (at := getattr(options, side) or "").startswith("@") and other.startswith("/"):
             setattr(options, side, (past := fs.at(at)).name)
             note_time(await past.taken_ns(other))
+    if options.left.startswith("@") and options.right.startswith("/"):
+        while not await fs.is_dir(options.right):  # a file, or a removed path
+            options.right, name = posixpath.split(options.right.rstrip("/"))
+            options.path = f"{name}/{options.path}".rstrip("/")
     for_part = await _hint_for_part(fs, options)
     if for_part and await fs.is_dir(options.right):
         text = f"this compares all of snapshot {options.left} with its part {options.right}"

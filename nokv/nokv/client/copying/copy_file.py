@@ -134,7 +134,10 @@ async def copy_range(
 async def _origin(core: Core, options: Options, path: AnyPath, at: str | None) -> Origin:
     handle = ReadHandle(core, options) if at is None else past_of(core, options, at)
     where, version = await handle.locate(path)
-    return Origin(where, version, await handle.stat(path))
+    attr = await handle.stat(path)
+    if version and core.router.sharded:  # the path may lead to another shard by now
+        where = At(attr.view, attr.inode)
+    return Origin(where, version, attr)
 
 
 async def copy_unchanged(

@@ -19,28 +19,32 @@ from msgspec.structs import astuple
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.copying.ranges import Origin
 from nokv.client.entries import attr_of, file_type, is_same
+from nokv.client.files.same_bytes import has_same_bytes
 from nokv.client.paths import at, child, decode_name
+from nokv.client.readonly import SnapshotView
 from nokv.client.reads import PAGE, ReadHandle
-from nokv.client.restoring.equality import has_same_bytes, has_same_rights, xattrs_of
+from nokv.client.restoring.equality import has_same_rights, xattrs_of
 from nokv.client.scratch import Spool
 from nokv.client.trees.outcomes import UNDECIDED, Item, Report
 from nokv.client.versions.diff import merge_listings
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
+    ConfigError,
     Forbidden,
     NokvError,
     NoSpace,
     NotADirectory,
     NotFound,
+    ObjectStoreDenied,
     OutsideRoot,
     PermissionDenied,
     QuotaExceeded,
 )
 from nokv.progress import report_count
 from nokv.types.copies import GetQuota, QuotaReply
-from nokv.types.values import At, Attr
+from nokv.types.reads import PRESENT, Access
+from nokv.types.values import Attr
 
 PARALLEL: Final = 32
 """Files that are compared at a time."""
@@ -99,7 +103,13 @@ class Plan:
     """The steps of one restore. Memory grows only with directories and hard links."""
 
     def __init__(
-        self, core: Core, options: Options, past: ReadHandle, report: Report, *, only_missing: bool
+        self,
+        core: Core,
+        options: Options,
+        past: SnapshotView,
+        report: Report,
+        *,
+        only_missing: bool,
     ) -> None:
         self._core, self._options, self._caller = core, options, options.caller or core.caller
         self._past, self._live = past, ReadHandle(core, options)
@@ -240,7 +250,9 @@ class Plan:
         if now is not None and _is_untouched(was, now):
             return "equal"
         if stat.S_ISREG(was.mode):
-            await self._past.read(step.source, 0, 0)  # raises if it is closed
+            place, version = await self._past.locate(step.source)
+            past = self._options._replace(at_version=version, snapshot=self._past.name)
+            await ask(self._core, past, Access(place, os.R_OK, version), object)
         if now is None or not await self._has_same_contents(step, was, now):
             return "contents"
         is_own = self._caller.uid in {0, now.uid}
@@ -260,8 +272,9 @@ class Plan:
         if not stat.S_ISREG(was.mode):
             return was.rdev == now.rdev
         _, version = await self._past.locate(step.source)
-        old = Origin(At(*id_of(was)), version, was)
-        return await has_same_bytes(self._core, self._options, old, now)
+        with suppress(ConfigError, ObjectStoreDenied):  # a restore needs no keys of the bucket
+            return await has_same_bytes(self._core, self._options, was, now, (version, PRESENT))
+        return False
 
     async def _has_same_attributes(self, step: Step, was: Attr, now: Attr) -> bool:
         return _is_untouched(was, now) or (

@@ -22,7 +22,7 @@ from nokv.client.cluster.calls import (
     snapshot_address,
 )
 from nokv.client.entries import file_type
-from nokv.client.files.read import read_at
+from nokv.client.files.same_bytes import has_same_bytes
 from nokv.client.paths import (
     AnyPath,
     components,
@@ -49,7 +49,6 @@ from nokv.types.diffs import (
     DiffRow,
     Seen,
 )
-from nokv.types.limits import BLOCK_BYTES
 from nokv.types.reads import (
     PRESENT,
     AttrReply,
@@ -61,7 +60,6 @@ from nokv.types.reads import (
     ReadLink,
     UsageReply,
 )
-from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 
 PAGE: Final = 512
@@ -369,30 +367,17 @@ class Comparison(Part):
         if kind == FileType.SYMLINK:
             same = await self._target(left, a) == await self._target(right, b)
         elif kind == FileType.REGULAR:
-            same = a.size == b.size and await self._same_bytes(left, a, right, b)
+            same = await self._same_bytes(left, a, right, b)
         else:
             same = a.rdev == b.rdev
         return what if same else what | Changed.DATA
 
     async def _same_bytes(self, left: _Side, a: Attr, right: _Side, b: Attr) -> bool:
-        """Compare two files of one size. Read them if one has no SHA-256, as from a mount."""
-        if a.sha256 and b.sha256:
-            return a.sha256 == b.sha256
-        if (a.inode, a.generation) == (b.inode, b.generation):
-            return True
-
-        async def read(side: _Side, attr: Attr, offset: int) -> bytes:
-            core = await self._core.shards.core(shard_of(attr.view, attr.inode))
-            options = self._options._replace(at_version=side.version)
-            return (await read_at(core, options, At(attr.view, attr.inode), offset, BLOCK_BYTES))[1]
-
-        try:
-            for offset in range(0, a.size, BLOCK_BYTES):
-                if await read(left, a, offset) != await read(right, b, offset):
-                    return False
-        except (PermissionDenied, Stale):  # it is closed to the caller, or was removed meanwhile
-            return False
-        return True
+        with suppress(PermissionDenied, Stale):  # closed to the caller, or removed meanwhile
+            return await has_same_bytes(
+                self._core, self._options, a, b, (left.version, right.version)
+            )
+        return False
 
     async def _target(self, side: _Side, attr: Attr) -> bytes:
         read = ReadLink(At(attr.view, attr.inode), side.version)

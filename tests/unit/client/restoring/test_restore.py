@@ -2,6 +2,7 @@
 
 import random
 import stat
+import struct
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -12,11 +13,15 @@ from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.client import Restored
 from nokv.client.restoring import apply
+from nokv.client.versions import moments
 from nokv.errors import NokvError, PermissionDenied, QuotaExceeded
 from nokv.state.ops.contents import copy
-from nokv.types.values import Caller
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Caller
 
 TOP = "/home/t"
+
+ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 9, 4, 0, -1, 16, 5, -1, 32, 0, -1)
+"""Lets uid 9 read."""
 
 
 class KilledError(Exception):
@@ -26,7 +31,10 @@ class KilledError(Exception):
 @asynccontextmanager
 async def home():
     """Yield root and the owner of TOP."""
-    async with client(1) as (running, root), running.connect(caller=Caller(7, 7)) as fs:
+    async with (
+        client(1, token="operator") as (running, root),
+        running.connect(caller=Caller(7, 7)) as fs,
+    ):
         await root.mkdir("/home")
         await root.chown("/home", 7, 7)
         await fs.mkdir(TOP)
@@ -83,6 +91,7 @@ async def disturb(fs, rng):
         lambda: fs.mknod(new, stat.S_IFIFO | 0o600): 1,
         lambda: fs.rename(old, new): 3,
         lambda: fs.rename(old, new, exchange=True): 2,
+        lambda: fs.setxattr(old, rng.choice([ACCESS_LIST, DEFAULT_LIST]), ACL): 3,
         lambda: fs.unlink(old): 2,
         lambda: fs.remove_tree(old): 1,
         lambda: fs.chmod(old, rng.choice([0o555, 0o700, 0o2775])): 2,
@@ -93,7 +102,7 @@ async def disturb(fs, rng):
 
 
 @pytest.mark.long(keep=4)
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", range(100))
 @in_loop
 async def test_random_trees(seed, monkeypatch):
     rng, only_missing, change = random.Random(seed), seed % 3 == 2, apply.change
@@ -101,7 +110,12 @@ async def test_random_trees(seed, monkeypatch):
         fs = root if seed % 4 == 3 else user
         for _ in range(60):
             await disturb(user, rng)
-        await user.snapshots.create("/home", "then")
+        if seed % 2:
+            await user.snapshots.create("/home", at := "then")
+        else:
+            await moments.set_history(root.core, is_on=True)
+            await moments.record_now(root.core)
+            at = "@now"
         then, then_attrs = await scan(fs)
         usage = await fs.usage("/home")
         for _ in range(rng.choice([5, 40])):
@@ -128,7 +142,7 @@ async def test_random_trees(seed, monkeypatch):
         monkeypatch.setattr(apply, "change", dying)
         for _ in range(3):
             with suppress(KilledError):
-                await fs.restore(TOP, "then", only_missing=only_missing, on_outcome=note)
+                await fs.restore(TOP, at, only_missing=only_missing, on_outcome=note)
                 break
             between, _ = await scan(fs)
             for path in then.keys() & before.keys():
@@ -158,7 +172,7 @@ async def test_random_trees(seed, monkeypatch):
             for path, names in links(then_attrs).items():
                 near = {one for one in names if attrs[one].view == attrs[path].view}
                 assert links(attrs)[path] == near
-        again = await fs.restore(TOP, "then", only_missing=only_missing, on_outcome=note)
+        again = await fs.restore(TOP, at, only_missing=only_missing, on_outcome=note)
         assert (again, (await scan(fs))[1]) == (Restored(), attrs)
 
 

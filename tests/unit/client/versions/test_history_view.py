@@ -10,7 +10,7 @@ from tests.unit.server.net.test_token_auth import in_loop
 from nokv.agent import Verbs
 from nokv.client import PathState, Restored
 from nokv.client.versions.timeline import before_loss
-from nokv.errors import InvalidArgument, NotFound, PermissionDenied, VersionNotPinned
+from nokv.errors import InvalidArgument, NotFound, OutsideRoot, PermissionDenied, VersionNotPinned
 from nokv.times import local_text, moment_ns
 from nokv.types.moments import RecordMoment, SetHistory, TrimMoments
 from nokv.types.values import Caller
@@ -96,6 +96,17 @@ async def test_only_those_who_may_read_an_earlier_generation_see_it():
         _, old = await fs.history("/home/t/a")
         await fs.revert("/home/t/a", old.generation)
         assert await fs.read("/home/t/a") == b"one\n"
+
+
+@in_loop
+async def test_a_confined_client_remains_in_its_directory():
+    async with recorded() as (running, _, at), running.connect(root="/home/t/d") as fs:
+        await fs.unlink("/home/t/d/b")
+        assert await fs.at(at).read("/home/t/d/b") == bytes(9000)
+        for path in ("/home/t/a", "/home/t/d/link"):
+            with pytest.raises(OutsideRoot):
+                await fs.at(at).read(path)
+        assert await fs.restore("/home/t/d", at) == Restored(added=1)
 
 
 @in_loop

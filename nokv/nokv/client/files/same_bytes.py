@@ -1,0 +1,59 @@
+"""Compare the contents of two files, in any versions and shards."""
+
+from __future__ import annotations
+
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.files.read import WINDOW_CHUNKS, fetch_map, read_at
+from nokv.errors import ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
+from nokv.types.shards import shard_of
+from nokv.types.values import At, Attr, StoredChunk
+
+
+async def has_same_bytes(
+    core: Core, options: Options, was: Attr, now: Attr, versions: tuple[int, int]
+) -> bool:
+    """Compare two regular files. Read only the chunks that nothing else proves equal.
+
+    If `now` is closed, damaged or removed, it differs. The errors of `was` are raised.
+    """
+    if was.size != now.size:
+        return False
+    if not was.size or (was.inode, was.generation) == (now.inode, now.generation):
+        return True
+    if was.sha256 and now.sha256:
+        return was.sha256 == now.sha256
+    left, right = [
+        (
+            await core.shards.core(shard_of(attr.view, attr.inode)),
+            options._replace(at_version=version),
+            At(attr.view, attr.inode),
+        )
+        for attr, version in zip((was, now), versions, strict=True)
+    ]
+    offset, step = 0, WINDOW_CHUNKS * CHUNK_BYTES
+    while offset < was.size:
+        one = (await fetch_map(*left, offset, step)).chunks
+        try:
+            two = (await fetch_map(*right, offset, step)).chunks
+        except (PermissionDenied, Stale):
+            return False
+        for index in sorted(one.keys() | two.keys()):
+            if _layout(one.get(index)) == _layout(two.get(index)):
+                continue
+            start = index * CHUNK_BYTES
+            for block in range(start, min(start + CHUNK_BYTES, was.size), BLOCK_BYTES):
+                _, data = await read_at(*left, block, BLOCK_BYTES)
+                try:
+                    if data != (await read_at(*right, block, BLOCK_BYTES))[1]:
+                        return False
+                except (ObjectCorrupt, ObjectMissing, Stale):
+                    return False
+        offset += step
+        step = WINDOW_CHUNKS * CHUNK_BYTES if one or two else min(2 * step, was.size)  # in a hole
+    return True
+
+
+def _layout(chunk: StoredChunk | None) -> object:
+    return [] if chunk is None else chunk.layout
