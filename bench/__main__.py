@@ -69,6 +69,7 @@ from bench.peers.etcd import Etcd
 from bench.scale import group as scale
 from bench.scale.commands import DROP_CACHES
 from bench.training import checkpoints
+from bench.versions import history
 from nokv.testing.programs import program
 
 
@@ -113,6 +114,7 @@ GROUPS: Final = {
     "diff": Group(features.diffs),
     "watch": Group(features.watches),
     "gc": Group(features.collector),
+    "history": Group(history.run, 1.0, 5),
     "backup-creates": Group(continuous.creates, 4.0, 5),
     "backup-restore": Group(continuous.restores, 1.0),
     "shards": Group(features.sharded),

@@ -124,7 +124,7 @@ def main() -> None:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-bench-")))
         cluster = stack.enter_context(
-            LocalCluster.start(3, directory=folder / "cluster", settings=settings())
+            LocalCluster.start(3, history=True, directory=folder / "cluster", settings=settings())
         )
         found = uvloop.run(rows(cluster, options.seconds, options.repeats))
         show(TITLE, machine(folder), found)

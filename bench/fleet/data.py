@@ -149,7 +149,9 @@ def _checkpoint(token: str, ranks: int) -> Figures:
 def _measure(bench: Bench, stack: ExitStack) -> dict[str, Figures]:
     stack.enter_context(patch.dict(os.environ))
     store, directory = store_on(bench.minio(stack)), bench.scratch(stack) / "cluster"
-    cluster = stack.enter_context(LocalCluster.start(3, directory=directory, store=store, tls=True))
+    cluster = stack.enter_context(
+        LocalCluster.start(3, history=True, directory=directory, store=store, tls=True)
+    )
     os.environ.update(cluster.folder.environment)
     directories = bench.scaled(FILES // PER_DIRECTORY)
     with nokv.connect_sync(token=cluster.folder.token) as fs:

@@ -59,7 +59,9 @@ def main() -> None:
     """Start three nodes, and measure them."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     settings = {"auth.clients_max": 2 * CLIENTS}  # in 0.3.0, a token has no limit of its own
-    with LocalCluster.start(3, directory=sys.argv[1], settings=settings, tls=True) as cluster:
+    with LocalCluster.start(
+        3, history=True, directory=sys.argv[1], settings=settings, tls=True
+    ) as cluster:
         os.environ.update(cluster.folder.environment)
         print(uvloop.run(_measure(cluster, float(sys.argv[2]))))
 

@@ -61,7 +61,9 @@ def _overload(cluster: LocalCluster, order: Order, kind: str) -> Figures:
 def _job(bench: Bench, stack: ExitStack) -> Figures:
     stack.enter_context(patch.dict(os.environ))
     store, directory = store_on(bench.minio(stack)), bench.scratch(stack) / "cluster"
-    cluster = stack.enter_context(LocalCluster.start(3, directory=directory, store=store, tls=True))
+    cluster = stack.enter_context(
+        LocalCluster.start(3, history=True, directory=directory, store=store, tls=True)
+    )
     os.environ.update(cluster.folder.environment)
     count, pids = bench.scaled(CLIENTS), shard_pids(cluster)
     token = clients.prepare(cluster, count)

@@ -93,7 +93,7 @@ def main() -> None:
     directory, nodes, endpoint = sys.argv[1:]
     # The directory's name is unique in a run, and so names the bucket.
     store = Store("s3", Path(directory).name, endpoint, region="us-east-1") if endpoint else None
-    with LocalCluster.start(int(nodes), directory=directory, store=store) as cluster:
+    with LocalCluster.start(int(nodes), history=True, directory=directory, store=store) as cluster:
         uvloop.run(_serve(cluster))
 
 

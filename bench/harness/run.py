@@ -74,7 +74,9 @@ class Bench:
         """Start a cluster on the disk, or on tmpfs."""
         directory = self.scratch(stack, synced=synced) / "cluster"
         return stack.enter_context(
-            LocalCluster.start(nodes, directory=directory, store=store, settings=settings)
+            LocalCluster.start(
+                nodes, history=True, directory=directory, store=store, settings=settings
+            )
         )
 
     def minio(self, stack: ExitStack) -> S3Server:

@@ -37,6 +37,7 @@ async def run(bench: Bench, _rows: Sequence[str], count: int) -> Figures:
         async with nokv.connect(cluster.addresses) as fs:
             for one in directories:
                 await in_parallel([f"/{one[0]}/{n}" for n in one if n % 10], fs.unlink, 256)
+            await fs.workspaces.forget_history("/")
         await _await_collector(cluster.addresses)
         figures["packs", "s"] = measure(bench, "packs", cluster, folder)["packs", "s"]
         await _await_collector(cluster.addresses)
