@@ -27,7 +27,7 @@ from nokv.state.ops.merging import merge
 from nokv.state.ops.names import move_to_trash, remove, rename, replace_directory
 from nokv.state.ops.views import rollback, scope, snapshot_clone
 from nokv.state.reads import diff, find_foreign, history, query
-from nokv.state.store import keys, txn
+from nokv.state.store import graves, keys, txn
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
     Counters,
@@ -728,3 +728,18 @@ def diff_of_data_alone(original: Any, *arguments: Any) -> int:
 @plant("past", "a history ends where the clone was made", (history, "_lineage"))
 def history_without_origin(original: Any, txn: Any, view: int) -> dict[int, int]:
     return {view: original(txn, view)[view]}
+
+
+@plant("moments", "the collector ignores history", (collect_objects, "read_guards"))
+def collector_ignores_history(original: Any, source: Any) -> Any:
+    return msgspec.structs.replace(original(source), pins=source.stored_pins)
+
+
+@plant("moments", "flattening copies nothing for moments", (flatten._Step, "_roots_at"))
+def flattening_ignores_history(original: Any, self: Any, version: int) -> list[int]:
+    return [] if version in self.ctx.txn.moment_versions else original(self, version)
+
+
+@plant("moment-rights", "a removed inode has the rights of the moment again", (graves, "note"))
+def removal_reopens(original: Any, *arguments: Any) -> None:
+    del original, arguments

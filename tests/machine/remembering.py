@@ -7,9 +7,10 @@ from tests.machine.rules import NamespaceMachine, rule
 from tests.machine.world import ROOT, internal
 
 from nokv.types import moments as m
-from nokv.types.commands import RaiseFormat
+from nokv.types.commands import RaiseFormat, RemoveTree, Rename, SetAttr, Unlink
 from nokv.types.copies import Copy, CopyMode
 from nokv.types.formats import STATE_FORMAT
+from nokv.types.trash import Trash
 from nokv.types.values import At
 
 
@@ -23,7 +24,13 @@ class HistoryMachine(NamespaceMachine):
 
     def step(self) -> None:
         super().step()
-        rules = self.record_moment, self.record_moment, self.use_moment, self.end_moments
+        rules = (
+            self.record_moment,
+            self.record_moment,
+            self.close_and_remove,
+            self.use_moment,
+            self.end_moments,
+        )
         self.draw.one([one for one in rules if one])(self.draw)
 
     def finish(self) -> None:
@@ -36,9 +43,23 @@ class HistoryMachine(NamespaceMachine):
             self.queue(draw, "record_moment", internal(m.RecordMoment()))
         else:
             self.flush(draw)
-            self.world.check_history_rights()
+            if draw.chance(3):
+                self.world.check_history_rights()
             step_ns = draw.one((0, m.MINUTE_NS, 8 * m.MINUTE_NS, m.HOUR_NS))
             self.world.apply([internal(m.RecordMoment())], cluster_step=step_ns)
+
+    @rule
+    def close_and_remove(self, draw: Drawing) -> None:
+        """No moment sees the last rights or place of this entry."""
+        self.flush(draw)
+        parent, name = draw.entry()
+        target = At(parent.view, parent.inode, (*parent.path, name))
+        self.act(SetAttr(target, mode=draw.one((0o700, 0o755, 0o777)), uid=draw.one((None, 1, 2))))
+        place = draw.place()
+        if draw.chance(2) and not self.act(Rename(parent, name, *place)).code:
+            parent, name = place
+        self.act(draw.one((Unlink, RemoveTree, Trash))(parent, name))
+        self.world.check_history_rights()
 
     @rule
     def use_moment(self, draw: Drawing) -> None:

@@ -76,7 +76,7 @@ FOCUS = {
     " empty_trash remove_view remove_view_with_trash create_backup end_backup restore diff",
     "moment-rights": "record_moment mkdir create link unlink rename exchange remove_tree chmod"
     " chown set_list clone rollback workspace_convert trash restore_trash empty_trash remove_view"
-    " stage_swap flatten",
+    " stage_swap flatten close_and_remove",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",

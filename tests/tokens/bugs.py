@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
-from tests.tokens import test_found, test_rules
+from tests.tokens import test_found, test_history, test_rules
 from tests.tokens.program import BY_NAME, KINDS, Program
 
 import nokv.state
@@ -34,7 +34,7 @@ SEEDS = 2
 TRIES_MAX = 60
 EXAMPLES: dict[str, Callable[[], None]] = {
     name: test
-    for name, test in (vars(test_rules) | vars(test_found)).items()
+    for name, test in (vars(test_rules) | vars(test_found) | vars(test_history)).items()
     if name.startswith("test_")
 }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
@@ -82,6 +83,12 @@ class Moment:
     views: frozenset[int]
     """Those that can still be read."""
     until_ns: int | None = None
+
+    @cached_property
+    def readable(self) -> Forest:
+        """The part of the copy that is in these views."""
+        inodes = {key: one for key, one in self.shown.inodes.items() if key[0] in self.views}
+        return Forest(inodes, self.shown.staged, self.views)
 
 
 @dataclass(frozen=True)
@@ -446,9 +453,7 @@ class State:
 
     def moment_copies(self) -> Iterator[tuple[int, Forest]]:
         """Yield the same for moments, which no backup keeps."""
-        for version, one in self.moments.items():
-            inodes = {key: inode for key, inode in one.shown.inodes.items() if key[0] in one.views}
-            yield version, Forest(inodes, one.shown.staged, one.views)
+        return ((version, one.readable) for version, one in self.moments.items())
 
     def _held(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
         """Yield `copies`, and those of moments and of the backups that this cluster can rely on."""

@@ -49,7 +49,7 @@ def _recent(step: Step) -> set[int]:
 
 def _expire(step: Step) -> None:
     state, hour_ns = step.state, step.state.history.hour_ns
-    hours = [(step.cluster_ns // hour_ns - ago) * hour_ns for ago in range(m.HOURS + 1)]
+    hours = [(step.cluster_ns // hour_ns - ago) * hour_ns for ago in range(m.HOURS)]
     kept = _recent(step) | {version for version, _ in state.moment_holds.values()}
     state.moments = {
         version: one

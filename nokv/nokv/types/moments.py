@@ -1,4 +1,4 @@
-"""The history of a shard: commands and replies (docs/reference/rules.md: History).
+"""The history of a shard: commands and replies (docs/reference/rules.md: Recent states).
 
 A *moment* is a version of a whole shard that remains readable for a while without a snapshot. Reads
 and copies name it as `at_version`.

@@ -43,6 +43,7 @@ from nokv.types.formats import SHARDS_FORMAT
 from nokv.types.values import Volume
 
 SETTINGS = {
+    "sessions.start_history": "false",  # the collector must have work within seconds
     "log.keep_bytes": "0",
     "disk.reserve_bytes": str(16 << 20),
     "timing.commit_interval_ms": "100",

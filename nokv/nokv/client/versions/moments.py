@@ -111,7 +111,11 @@ async def _path_of_view(core: Core, path: bytes) -> bytes:
     if core.shard and path == b"/":
         placed = (await core.shards.placed()).values()
         paths = (one.path for one in placed if one.shard == core.shard and one.path)
-        return min(paths, default=b"(shard %d)" % core.shard)
+        return min(
+            paths,
+            key=lambda one: (one.startswith(b"/.nokv/"), one),
+            default=b"(shard %d)" % core.shard,
+        )
     return await core.shards.path_of(core.shard, path) if path.startswith(b"/") else path
 
 

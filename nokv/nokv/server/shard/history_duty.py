@@ -1,4 +1,4 @@
-"""Decide when the leader records and ends moments (docs/reference/rules.md: History)."""
+"""Decide when the leader records and ends moments (docs/reference/rules.md: Recent states)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Record, hold and end the moments of a shard (docs/reference/rules.md: History)."""
+"""Record, hold and end the moments of a shard (docs/reference/rules.md: Recent states)."""
 
 from __future__ import annotations
 

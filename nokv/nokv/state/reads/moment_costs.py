@@ -112,11 +112,12 @@ class Survey:
                 sizes[version] += kept.size_bytes
                 files[version] += kept.holds
             yield examined
+        is_crowding = self._crowds_origin(view)  # one without moments will free its pin too
         if not txn.moments(view):
             return
         self.retained.append(describe(txn, view, sizes.total(), files.total()))
         over = moments.dispensable(txn, view, holds, self._now_ns)
-        if over and not (self._is_private(view) or self._crowds_origin(view)):
+        if over and not (is_crowding or self._is_private(view)):
             first = yield from self._first_affordable(view, sizes, files)
             over = [one for one in over if one < first]
         if over:
@@ -133,8 +134,8 @@ class Survey:
 
     def _crowds_origin(self, view: int) -> bool:
         """Whether a removed clone should release an origin that has used half of its pins."""
-        record = view_of(self._txn, view)
-        if not record.dead or record.origin is None:
+        record = self._txn.view(view)
+        if record is None or not record.dead or record.origin is None:
             return False
         self._freed_pins[record.origin] += 1
         left = self._txn.limited_pins(record.origin) - self._freed_pins[record.origin]

@@ -105,8 +105,6 @@ def _above_scopes(txn: Txn, caller: Caller, place: Place, kept: list[StoredMomen
 def _starts(shard: Shard, caller: Caller, at: At) -> list[At]:
     """Return an address, and its rest in each view on its way: these may reach further back."""
     starts, view, ino, cover = [at], at.view, at.inode, cover_of(shard, caller)
-    if cover is not None and not cover.has(view) and (view, ino) not in cover.ways:
-        return []
     with suppress(NokvError):
         for used, name in enumerate(at.path, 1):
             if cover is not None and name in cover.ways.get((view, ino), ()):

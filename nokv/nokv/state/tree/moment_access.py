@@ -1,4 +1,4 @@
-"""Who may read what at a moment (docs/reference/rules.md: History).
+"""Who may read what at a moment (docs/reference/rules.md: Recent states).
 
 Nobody has chosen to publish a moment. So each permission check must pass as it was then, and also
 with the rights and the place that the inode has now, or had last.

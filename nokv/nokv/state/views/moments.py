@@ -1,4 +1,4 @@
-"""Which moments a shard keeps, and how they end (docs/reference/rules.md: History)."""
+"""Which moments a shard keeps, and how they end (docs/reference/rules.md: Recent states)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def recent(history: Moments, now_ns: int) -> list[int]:
 
 def _is_hourly(moment: StoredMoment, hour_ns: int, now_ns: int) -> bool:
     hour = ((moment.until_ns or 0) - 1) // hour_ns
-    return hour * hour_ns >= moment.cluster_ns and hour >= now_ns // hour_ns - HOURS
+    return hour * hour_ns >= moment.cluster_ns and hour > now_ns // hour_ns - HOURS
 
 
 def expired(txn: Txn, now_ns: int) -> set[int]:

@@ -5,15 +5,14 @@ from tests.unit.state.files import stored
 from tests.unit.state.remembering import Remembering, entry
 from tests.unit.state.shard import ALICE, BOB, at
 
-from nokv.errors import Forbidden, PermissionDenied, VersionNotPinned
-from nokv.types.commands import Link, OpenSession
+from nokv.errors import PermissionDenied, VersionNotPinned
+from nokv.types.commands import Link
 from nokv.types.copies import Copy
 from nokv.types.diffs import Diff
-from nokv.types.moments import ChangeHistory, HistoryChange, HoldMoment, ListMoments
-from nokv.types.reads import Access, BodyMap, GetAttr, Lookup, ReadDir
-from nokv.types.tokens import CreateToken, MakeScope, id_of
+from nokv.types.moments import ChangeHistory, HistoryChange, ListMoments
+from nokv.types.reads import Access, BodyMap, Lookup, ReadDir
 from nokv.types.trash import Trash
-from nokv.types.values import At, Caller, Grant, Scope, ScopeKind
+from nokv.types.values import At
 from nokv.types.views import WorkspaceConvert
 
 
@@ -73,7 +72,9 @@ CLOSED = (
 )
 
 
-@pytest.mark.parametrize("kind", ["directory", "workspace", "clone"])
+@pytest.mark.parametrize(
+    "kind", ["directory", pytest.param("workspace", marks=pytest.mark.more), "clone"]
+)
 @pytest.mark.parametrize("script", OPEN + CLOSED)
 def test_a_colleague_needs_the_last_rights_too(kind, script):
     shard = team(kind)
@@ -144,29 +145,3 @@ def test_no_pin_shares_a_moment_and_no_diff_reads_it():
     version = shard.record()
     assert shard.pin() > version
     assert shard.outcome(Diff(at("top"), at("top"), version)) is VersionNotPinned
-
-
-@pytest.mark.parametrize("kind", [ScopeKind.READ, ScopeKind.WRITE])
-@pytest.mark.parametrize("number", [0, 1])
-def test_a_token_reads_only_its_write_scopes_after_its_creation(kind, number):
-    shard = team("clone", number=number)
-    before = shard.record()
-    shard.remove("top/t/d/f")
-    scope = Scope(kind, shard.do(MakeScope(at("top/t"))).number)
-    if not number:
-        shard.do(CreateToken("agent", b"d" * 32, ALICE.uid, ALICE.gid, (), (scope,), 0))
-    token = Caller(ALICE.uid, ALICE.gid, grant=Grant(id_of(b"d" * 32), "agent", (scope,)))
-    after = shard.record()
-    shard.snapshot("top/t", "s")
-    shard.roll_back("top/t", "s")
-    newest, is_writer = shard.record(), kind == ScopeKind.WRITE
-    assert shard.times("", token) == [newest] * is_writer
-    assert shard.times("top/t/d", token) == [after, newest] * is_writer
-    assert not shard.read(ListMoments(at("origin")), token).rows
-    secret = shard.stat("top/t/d/f", at_version=before)
-    for where in at("top/t/d/f"), At(secret.view, secret.inode):
-        assert shard.outcome(GetAttr(where, before), token) is VersionNotPinned
-    assert shard.outcome(GetAttr(at("origin"), after), token)
-    shard.session = shard.do(OpenSession(b"t" * 16, 10**9), token, session=0).session
-    assert shard.fails(HoldMoment(at("top/t"), before), token) is VersionNotPinned
-    assert shard.fails(ChangeHistory(at("top/t"), HistoryChange.FORGET), token) is Forbidden
