@@ -64,11 +64,10 @@ def test_history_retains_bytes_until_it_is_forgotten():
         assert sizes == {"/": 0, "/w": SIZE, "/far": SIZE}
         page = cluster.members[0].http_address
         until(lambda: b"\nnokv_history_bytes %d\n" % SIZE in probe(page, "/metrics")[1])
-        print(run(cluster, "gc", "status"))
         retainers = shards[0]["space"]["retainers"]
         assert {one["name"]: one["size_bytes"] for one in retainers} == dict.fromkeys(PATHS, SIZE)
         told = "".join(run(cluster, *one["command"].split()[1:]) for one in retainers)
-        print(told)
+        assert "nokv workspace history" not in told
         assert "nokv snapshot delete later" in told
         with nokv.connect_sync(cluster.addresses) as fs:
             until(lambda: not fs.space().stored_bytes)

@@ -151,6 +151,10 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
         "change", choices=("forget", "off", "on"), metavar="forget|off|on",
         help="forget ends it, even for its readers; off also keeps no new history",
     )  # fmt: skip
+    history.epilog = (
+        "Workspaces below it keep their own history. The ordinary directories that are placed on"
+        " one shard have a common history, for which root can name any of them."
+    )
     set_command(history, with_client(_change_history))
     delete = add_action(
         actions, "delete", "delete workspaces or clones with their contents; their clones remain"

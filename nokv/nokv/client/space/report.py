@@ -163,11 +163,14 @@ async def retainers_of(core: Core, path: AnyPath) -> list[Retainer]:
     views |= {
         one.attr.view for one in (await list_moments(core, options, address(path))).rows if one.attr
     }
-    below = plain_path(path).rstrip(b"/") + b"/"
-    for row in await list_retained(core, options):
-        is_own = row.view == root.view and row.path == plain_path(path)
-        if row.oldest_wall_ns and not is_own and (row.view in views or row.path.startswith(below)):
-            found.append(_history(row))
+    below, others = plain_path(path).rstrip(b"/") + b"/", views - {root.view}
+    histories = [one for one in await retained_in(shard, options) if one.view in others]
+    histories += [
+        one
+        for one in await list_retained(core, options)
+        if one.path.startswith(below) and one.path != b"/"
+    ]
+    found += [_history(one) for one in histories if one.oldest_wall_ns]
     trashes = [await shard.read(ListTrash(view, 0, 1), TrashPage) for view in views]
     found += [_TRASH for page in trashes for one in page.rows if one.view in views]
     return list(dict.fromkeys(found))
