@@ -81,6 +81,8 @@ def test_the_suggested_command_brings_files_back(cluster, root, run, monkeypatch
                 assert run("diff", "--patch", at, path).endswith("-one\n+two\n")
             run(*words)
             assert fs.read(f"{top}/a") == b"one\n"
+        fs.snapshots.create(top, who)
+        run("rollback", top, who)
 
 
 def test_a_directory_that_was_placed_since_gets_copies(root):

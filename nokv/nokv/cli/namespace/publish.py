@@ -44,7 +44,7 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(
         how, "--merge",
-        "add to an existing directory, and overwrite files of the same names permanently; fails"
+        "add to an existing directory, and overwrite files of the same names; fails"
         " if the change does not fit into one log entry",
     )  # fmt: skip
     add_flag(parser, "--no-trash", "with --replace: delete the old contents immediately")
@@ -100,7 +100,7 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     if published.replaced is not None:
         print_replaced(options, published.replaced)
     elif options.no_trash and count:  # below state format 2
-        print(f"replaced {output.plural(count, 'entry', 'entries')}, deleted permanently")
+        print(f"replaced {output.plural(count, 'entry', 'entries')}, not kept in the trash")
     return 0
 
 
@@ -167,7 +167,7 @@ def _hint(options: argparse.Namespace, count: int) -> str:
     if not count:
         return f"{inside}the directory is empty: use --replace"
     entries = output.plural(count, "entry", "entries")
-    merge = "--merge overwrites those of the same names permanently"
+    merge = "--merge overwrites those of the same names"
     return f"{inside}--replace moves the {entries} to the trash, {merge}"
 
 

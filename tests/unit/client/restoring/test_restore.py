@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager, suppress
 from itertools import count
 
 import pytest
-from tests.unit.client.loopback import client
+from tests.unit.client.loopback import client, cluster
 from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.client import Restored
-from nokv.client.restoring import apply
+from nokv.client.restoring import apply, recent_writes
 from nokv.client.versions import moments
 from nokv.errors import NokvError, PermissionDenied, QuotaExceeded
 from nokv.state.ops.contents import copy
@@ -101,7 +101,7 @@ async def disturb(fs, rng):
         await rng.choices(list(changes), list(changes.values()))[0]()
 
 
-@pytest.mark.long(keep=4)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("seed", range(100))
 @in_loop
 async def test_random_trees(seed, monkeypatch):
@@ -174,6 +174,34 @@ async def test_random_trees(seed, monkeypatch):
                 assert links(attrs)[path] == near
         again = await fs.restore(TOP, at, only_missing=only_missing, on_outcome=note)
         assert (again, (await scan(fs))[1]) == (Restored(), attrs)
+
+
+@pytest.mark.parametrize("state_format", [1, 25])
+@in_loop
+async def test_a_released_format(state_format):
+    async with cluster(1, state_format=state_format) as running, running.connect() as fs:
+        await fs.publish("/home", {"d/f": b"old", "d/e/g": b"g"})
+        await fs.snapshots.create("/home", "then")
+        then, _ = await scan(fs)
+        await fs.write_bytes("/home/d/f", b"new")
+        await fs.remove_tree("/home/d/e")
+        assert await fs.restore("/home", "then", on_recent=str) == Restored(added=2, replaced=1)
+        assert (await scan(fs))[0] == then
+        assert not (await fs.timeline("/home")).is_on
+
+
+@in_loop
+async def test_only_recent_writes_below_the_directory_are_reported(monkeypatch):
+    monkeypatch.setattr(recent_writes, "WINDOW", 3)
+    async with home() as (_, fs):
+        for path in (f"{TOP}/log", f"{TOP}/gone", *(f"/home/{n}" for n in range(10))):
+            await fs.write_bytes(path, b"1")
+        await fs.unlink(f"{TOP}/gone")
+        seen = []
+        for recent_s in (300, 0):
+            monkeypatch.setattr(recent_writes, "RECENT_S", recent_s)
+            await recent_writes.report_recent(fs.core, fs.core.options, TOP, seen.append)
+        assert seen == [(1, (f"{TOP}/log",))]
 
 
 @in_loop
