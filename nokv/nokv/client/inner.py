@@ -68,7 +68,6 @@ from nokv.client.files.upload import BodyUpload, Carried, propose_uploads, uploa
 from nokv.client.fs import DIRECTORY_MODE, NOW
 from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
-from nokv.client.versions.moments import list_retained
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
