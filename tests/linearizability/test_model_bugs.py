@@ -91,7 +91,7 @@ BUGS = {
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_bug_shows_as_an_answer_that_differs(bug, tmp_path):
     code, calls = BUGS[bug]
-    verdict = campaign(tmp_path, code, "model", "partition", 20)
+    verdict = campaign(tmp_path, code, "model", "partition", 30 if bug == "history" else 20)
     assert verdict.outcome == Outcome.VIOLATION
     (found,) = verdict.findings
     (wrong,) = found.operations

@@ -1,0 +1,154 @@
+"""Three users work on two mounts. Two lose files, and get them back alone, hours later.
+
+Alice removes a tree, and follows the advice of `nokv history`. Bob overwrites a file, and has only
+the mount. Carol's job keeps writing. Local copies give the expected bytes.
+"""
+
+import asyncio
+import random
+import re
+import shlex
+import time
+from contextlib import ExitStack, suppress
+from subprocess import PIPE
+
+import pytest
+from tests.posix.conftest import NOKV, Namespace
+
+import nokv
+from nokv.client.versions import moments
+from nokv.local.cluster import LocalCluster
+from nokv.types.values import At, Caller
+
+pytestmark = [pytest.mark.job, pytest.mark.cluster, pytest.mark.fuse, pytest.mark.timeout(600)]
+
+USERS, TEAM = {"alice": 2001, "bob": 2002, "carol": 2003}, 3000
+FILES, MINUTE_S, HOUR_S = 5000, 0.25, 8
+SETTINGS = {"worker.grace_ms": 1000, "worker.interval_ms": 200}
+CANARY_BYTES = 123_457
+JOB = """exec 3> carol/log; n=0; echo started
+    while [ ! -e /mnt/local/stop ]; do n=$((n + 1)); echo $n >&3; echo $n > carol/step; sleep 0.1
+    done; seq $n | cmp - carol/log; echo $n"""
+SECRETS = """cd carol; mkdir closed removed private; chmod 700 private
+    echo secret | tee closed/f removed/f moved shredded opened; chmod 600 opened; echo all > open"""
+CLOSING = """cd carol; chmod 700 closed removed shredded; rm -r removed shredded open
+    mv moved private; echo harmless > opened; chmod 664 opened"""
+
+
+def command(user, script):
+    ids = f"--reuid={USERS[user]}", f"--regid={TEAM}", "--clear-groups"
+    prelude = f'umask 002; cd $TEAM; nokv() {{ {shlex.join(NOKV)} "$@"; }}'
+    return "setpriv", *ids, "env", "HOME=/mnt/local", "sh", "-ec", f"{prelude}\n{script}"
+
+
+def run(machine, user, script):
+    return machine.shell(shlex.join(command(user, script)))
+
+
+def write_thesis(top):
+    rng = random.Random(1)
+    for n in range(FILES):
+        (folder := top / f"chapter {n % 10}" / f"part-{n % 70}").mkdir(parents=True, exist_ok=True)
+        (folder / f"{n}.tex").write_bytes(rng.randbytes(rng.randrange(999 if n % 20 else 99_999)))
+    (top / "figure").write_bytes(rng.randbytes(9 << 20))
+    (top / "link").symlink_to("figure")
+
+
+async def pass_hours(cluster, hours):
+    """Return when the history has a state that is so many hours younger than this call."""
+    end_ns = time.time_ns() + (hours * HOUR_S + 4 * MINUTE_S) * 1e9
+    async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await moments.set_history(fs.core, is_on=True, minute_s=MINUTE_S, hour_s=HOUR_S)
+        while True:
+            rows = (await moments.list_moments(fs.core, fs.core.options, At())).rows
+            if rows and rows[-1].wall_ns > end_ns:
+                return
+            await asyncio.sleep(MINUTE_S)
+
+
+async def stop_clock(cluster):
+    """Let the newest state remain so for at least an hour, and until `pass_hours`.
+
+    Otherwise a removal on a busy machine would take more than the shortened day.
+    """
+    async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await moments.set_history(fs.core, is_on=True, minute_s=3600)
+    await asyncio.sleep(HOUR_S)
+
+
+def has_canary(cluster):
+    stored = (cluster.folder.path / "store").rglob("*")
+    with suppress(FileNotFoundError):
+        return any(one.stat().st_size == CANARY_BYTES for one in stored)
+    return has_canary(cluster)
+
+
+def test_users_get_their_files_back_alone(tmp_path, check_log):
+    write_thesis(tmp_path / "thesis")
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster.start(1, settings=SETTINGS, history=True))
+        fs = stack.enter_context(nokv.connect_sync(cluster.addresses, token=cluster.folder.token))
+        for path in ("/team", "/scratch"):
+            fs.workspaces.create(path)
+        for name, uid in USERS.items():
+            fs.mkdir(f"/team/{name}")
+            fs.chown(f"/team/{name}", uid, TEAM)
+            fs.chmod(f"/team/{name}", 0o2775)
+
+        def mount(name, top, team):
+            (tmp_path / name).mkdir()
+            machine = stack.enter_context(Namespace(cluster.addresses, tmp_path / name))
+            check_log(machine.log)
+            machine.set_variable("TEAM", f"{machine.directory}/{team}")
+            machine.shell("mkdir -m 777 /mnt/local")
+            machine.mount("--subdir", top)
+            stack.callback(machine.unmount)
+            return machine
+
+        a, b = mount("a", "/", "team"), mount("b", "/team", "")
+        a.shell(f"cp -a {tmp_path}/thesis /mnt/local")
+        with nokv.connect_sync(cluster.addresses, caller=Caller(USERS["alice"], TEAM)) as alice:
+            alice.put_tree(tmp_path / "thesis", "/team/alice/thesis")
+        run(b, "bob", "head -c 5000000 /dev/urandom | tee /mnt/local/results > bob/results")
+        run(b, "carol", SECRETS)
+        job = stack.enter_context(b.start(*command("carol", JOB), stdout=PIPE))
+        stack.callback(b.shell, "touch /mnt/local/stop")
+        assert job.stdout.readline() == "started\n"
+        listing = "find alice/thesis -printf '%p %U %m %T@\\n' | sort"
+        before = run(a, "alice", listing)
+        asyncio.run(pass_hours(cluster, 0))
+        asyncio.run(stop_clock(cluster))
+
+        lost = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        run(b, "bob", "echo oops > bob/results")
+        run(b, "carol", CLOSING)
+        run(a, "alice", "rm -rf alice/thesis")
+        # The collector has passed the lost files when it deletes a later one without history.
+        fs.workspaces.set_history("/scratch", is_on=False)
+        fs.write_bytes("/scratch/canary", bytes(CANARY_BYTES))
+        assert has_canary(cluster)
+        fs.unlink("/scratch/canary")
+        asyncio.run(pass_hours(cluster, 3))
+        while has_canary(cluster):
+            asyncio.run(pass_hours(cluster, 0))
+
+        then = max(one for one in run(b, "bob", "ls .nokv/history").split() if one < lost)
+        run(b, "bob", f"cp -a .nokv/history/{then}/bob/results bob")
+        search = f"cd .nokv/history/{then}/carol; grep -rlsx -e secret -e all || true"
+        secrets = {"closed/f", "removed/f", "moved", "shredded", "opened"}
+        assert set(run(b, "carol", search).split()) == secrets | {"open"}
+        assert run(b, "bob", search) == "open\n"
+        paths = " ".join(f"/team/carol/{one}" for one in (*secrets, "open"))
+        assert (
+            run(a, "alice", f"for p in {paths}; do nokv cat --at @{then} $p || :; done") == "all\n"
+        )
+
+        advice = run(a, "alice", "cd alice; nokv history thesis 2>&1")
+        run(a, "alice", "cd alice; " + re.search(r"nokv rollback .*", advice)[0])
+        assert job.poll() is None
+        b.shell("touch /mnt/local/stop")
+        steps = int(job.stdout.readline())
+        run(a, "carol", f"seq {steps} | cmp - carol/log")
+        run(a, "alice", "diff -r --no-dereference /mnt/local/thesis alice/thesis")
+        assert run(b, "alice", listing) == before
+        assert run(a, "bob", "sha256sum < bob/results") == b.shell("sha256sum < /mnt/local/results")
