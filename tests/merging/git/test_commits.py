@@ -293,3 +293,11 @@ def test_a_repair_arrives(project: Project) -> None:
     project.begin("rm .git/packed-refs", base="echo text > .git/packed-refs")
     project.merge()
     assert project.ours(STATE) == project.theirs(STATE)
+
+
+@pytest.mark.more
+def test_no_next_step_drops_the_branch_on_which_the_copy_began(project: Project) -> None:
+    project.begin("commit a agent", "git switch -q main", "git switch -qc feature; commit d mine")
+    (found,) = project.merge(git="branch").repositories
+    project.ours(f"export GIT_EDITOR='echo x >'; {found.next_steps[1][1]}; git merge feature")
+    assert project.ours("cat a d").split() == ["agent", "mine"]

@@ -41,8 +41,8 @@ def describe(
     way, path = repository.way, decode_name(repository.path)
     brought, omitted = _settings(repository)
     warnings = [
-        *_naming("hooks and config of git arrive, and can run commands", brought),
-        *_naming("hooks and config of git are left out", omitted),
+        *naming("hooks and config of git arrive, and can run commands", brought),
+        *naming("hooks and config of git are left out", omitted),
     ]
     if way is Way.NEW:
         warnings.append(f"the history in {path} is not reviewed")
@@ -93,7 +93,8 @@ def _settings(repository: Repository) -> tuple[list[bytes], list[bytes]]:
     return brought, omitted
 
 
-def _naming(text: str, paths: Collection[bytes]) -> Iterator[str]:
+def naming(text: str, paths: Collection[bytes]) -> Iterator[str]:
+    """Yield a warning with the first of some paths, if there are any."""
     if paths:
         names, more = b", ".join(sorted(paths)[:PATHS_MAX]), len(paths) - PATHS_MAX
         yield f"{text}: {decode_name(names)}" + f", and {more} more" * (more > 0)
@@ -120,22 +121,29 @@ class _History:
             behind.append("an unfinished merge or rebase remains in the source")
         if way is Way.KEEP and self._theirs.is_damaged and not self._theirs.is_locked:
             behind.append("a damaged ref remains in the source")
+        began, ours = self._base.refs, self._ours.refs
+        if (
+            way is Way.KEEP
+            and arriving
+            and self._commits.history.beyond([resolve(began)], [resolve(ours)])
+        ):
+            # `git merge -s ours` would record those commits as merged, without their files.
+            warnings.append(
+                f"these changes build on {describe_head(began)},"
+                f" whose commits {describe_head(ours)} lacks"
+            )
         try:
             if way is Way.KEEP:
-                behind += _naming(
-                    "staged contents remain in the source", self._unlike(self._staged)
-                )
+                behind += naming("staged contents remain in the source", self._unlike(self._staged))
             elif way is Way.FOLLOW:
                 text = "committed or staged contents may differ from the working files"
-                warnings += _naming(
-                    text, self._unlike(self._committed) | self._unlike(self._staged)
-                )
+                warnings += naming(text, self._unlike(self._committed) | self._unlike(self._staged))
             text = "the commits contain paths that are left out, so squash them"
-            warnings += _naming(text, self._ignored_in(arriving))
+            warnings += naming(text, self._ignored_in(arriving))
         except (ValueError, ResultTooLarge, PermissionDenied) as error:
             behind.append(f"commits and index were not compared with the files: {error}")
         return found._replace(
-            commits=tuple(_shown(*one) for one in islice(arriving.items(), COMMITS_MAX)),
+            commits=tuple(shown_commit(*one) for one in islice(arriving.items(), COMMITS_MAX)),
             warnings=(*found.warnings, *behind, *warnings),
             next_steps=self._next_steps(found.refs, may_keep=not warnings) * (way is Way.KEEP),
             is_partial=found.is_partial or bool(behind),
@@ -200,7 +208,8 @@ class _History:
         return {path for path in paths if covers(tuple(path.split(b"/")), is_directory=False)}
 
 
-def _shown(name: bytes, one: Commit) -> GitCommit:
+def shown_commit(name: bytes, one: Commit) -> GitCommit:
+    """Return a commit as a report lists it."""
     author, subject = one.author or b"", (one.message or b"").partition(b"\n")[0]
     return GitCommit(
         name.decode(), *(it[:200].decode(errors="replace") for it in (author, subject))
