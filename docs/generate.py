@@ -206,7 +206,7 @@ VALUES: tuple[type[Any], ...] = (
     *(client.Outcome, client.MergeResult, client.Conflict, client.GitRepository, client.GitCommit),
     *(client.Timeline, client.PathState, client.Restored, client.RecentWrites),
     *(client.Draft, client.Held),
-    *(client.ExportResult, client.Exported),
+    *(client.ExportResult, client.Exported, client.Fetched),
     *(client.Space, client.Retainer),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),

@@ -23,6 +23,7 @@ from nokv.client.training.checkpoints import Held
 from nokv.client.training.drafts import Draft
 from nokv.client.trees.outcomes import Outcome
 from nokv.client.versions.diff import Difference
+from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.file_history import Generation
 from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
 from nokv.client.versions.merging.results import Conflict, GitCommit, GitRepository, MergeResult
@@ -44,6 +45,7 @@ __all__ = [
     "Entry",
     "ExportResult",
     "Exported",
+    "Fetched",
     "FileInfo",
     "Generation",
     "GitCommit",

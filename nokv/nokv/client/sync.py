@@ -691,6 +691,7 @@ class SyncRuns(Facade[Runs]):
     conflicts = _sync_iterator(Runs.conflicts)
     accept = _sync(Runs.accept)
     merge = _sync(Runs.merge)
+    fetch = _sync(Runs.fetch)
     renew = _sync(Runs.renew)
     discard = _sync(Runs.discard)
     status = _sync(Runs.status)

@@ -23,6 +23,7 @@ from nokv.cli.mount.run_decisions import (
     accept_copy,
     diff_copy,
     discard_copies,
+    fetch_copy,
     list_copies,
     merge_copy,
 )
@@ -43,8 +44,8 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         dest="original",
         type=CHANGE.but(matches=False, follows=True, warns=False),
         metavar="PATH",
-        help="the directory to copy, or with --merge and --accept, the new path of the original"
-        " (default: the present one, in a mount)",
+        help="the directory to copy, or with --fetch, --merge and --accept, the new path of the"
+        " original (default: the present one, in a mount)",
     )
     new.add_argument("--at", action=SnapshotName, metavar="SNAPSHOT", help="copy an earlier state")
     new.add_argument(
@@ -57,6 +58,10 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
     )
     what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
+    what.add_argument(
+        "--fetch", type=filled, metavar="NAME",
+        help="bring the work of a copy into the original's git repository, as nokv/NAME/work",
+    )  # fmt: skip
     what.add_argument(
         "--merge", metavar="NAME",
         help="bring the changes of a copy into the original, which keeps its own; the copy remains",
@@ -102,22 +107,24 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     merge.add_merging(merging)
     add_flag(
         merging, "--force",
-        "with --merge or --accept: take an incomplete copy, or the whole .git of a sandboxed one",
+        "fetch, merge or accept an incomplete copy, or take the whole .git of a sandboxed one",
     )  # fmt: skip
     parser.add_argument(
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",
     )  # fmt: skip
-    add_flag(parser, "--json", "with --list, --diff and merges: print one JSON object per line")
+    add_flag(
+        parser, "--json", "with --list, --diff, --fetch and merges: print one JSON object per line"
+    )
     set_command(parser, _run)
 
 
 def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
-    if options.force and not (options.accept or options.merge):
+    if options.force and not (options.accept or options.merge or options.fetch):
         hint = "check the copy first, then: nokv run --accept NAME --force"
-        raise UsageError("--force needs --accept or --merge", hint=hint)
+        raise UsageError("--force needs --accept or --merge, or --fetch", hint=hint)
     given = [name for name in merge.OPTIONS if getattr(options, name)]
     if options.patch and (options.json or not options.diff):
         raise UsageError("--patch needs --diff, and cannot be combined with --json")
@@ -132,6 +139,7 @@ def _run(options: argparse.Namespace) -> int:
     for is_chosen, decision in (
         (options.list, list_copies),
         (options.diff, diff_copy),
+        (options.fetch, fetch_copy),
         (options.accept, accept_copy),
         (options.merge, merge_copy),
         (options.discard, discard_copies),
@@ -141,7 +149,13 @@ def _run(options: argparse.Namespace) -> int:
             _refuse_options(options, ("sandbox", *GRANTS), "needs a command to run")
             with suppress(UsageError):  # an earlier accept may have replaced the present directory
                 find(".")
-            names = [options.diff, options.accept, options.merge, *(options.discard or ())]
+            names = [
+                options.diff,
+                options.fetch,
+                options.accept,
+                options.merge,
+                *(options.discard or ()),
+            ]
             if options.all or any(re.match(r"\w[^/]*/", name or "") for name in names):
                 act_as_operator(options)
             return with_client(warning_if_partial(decision))(options)

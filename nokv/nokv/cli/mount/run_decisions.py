@@ -1,4 +1,4 @@
-"""`nokv run`: list, compare, accept, merge and discard private copies."""
+"""`nokv run`: list, compare, fetch, accept, merge and discard private copies."""
 
 from __future__ import annotations
 
@@ -88,6 +88,32 @@ def incomplete_text(name: str) -> str:
     return f"copy {name} is incomplete: some of what a command wrote was not stored"
 
 
+async def fetch_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Fetch the copy of `--fetch`, and print the commands that use its branch."""
+    found = await fs.runs.fetch(options.fetch, options.original or None, force=options.force)
+    if options.json:
+        fields = {"ref": found.ref, "commit": found.commit, "uncommitted": found.has_uncommitted}
+        commits = [one._asdict() for one in found.commits]
+        warnings = [*map(output.shown, found.warnings)]
+        output.line({**fields, "commits": commits, "kept": found.kept, "warnings": warnings})
+        return 0
+    print(f"fetched {found.ref}{'' if found.commits else ': your HEAD has all of it'}")
+    for line in merge.commit_lines(found.commits, found.kept, found.next_steps):
+        print(line)
+    sys.stdout.flush()
+    for text in found.warnings:
+        output.warn(output.shown(text))
+    return 0
+
+
+async def _is_repository(fs: AsyncClient, name: str, path: str | None) -> bool:
+    """Return whether a copy and its original both have a `.git` directory."""
+    with suppress(NokvError):
+        run = await fs.runs.get(name)
+        return all([await fs.is_dir(f"{one}/.git") for one in (path or run.path, run.copy)])
+    return False
+
+
 async def accept_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Accept the copy of `--accept`."""
     return await try_accept(fs, options.accept, options.original, options)
@@ -147,6 +173,9 @@ async def merge_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     code, _ = await try_merge(fs, run, options.original, options, print)
     if not (options.json or options.dry_run):
         sys.stdout.flush()
+        if code and await _is_repository(fs, run.name, options.original):
+            words = ("--fetch", run.name, *["--from", options.original] * bool(options.original))
+            say(f"let git merge it instead: {output.command(options.printed, 'run', *words)}")
         say_kept(run.name, options)
     return code
 
@@ -202,7 +231,8 @@ async def say_next(
     is_sandboxed = False
     with suppress(NotFound):  # another command has just removed it
         is_sandboxed = (await fs.runs.status(name)).is_sandboxed
-    for verb in ("merge",) if is_sandboxed else ("merge", "accept"):
+    is_git = await _is_repository(fs, name, moved)
+    for verb in (*["fetch"] * is_git, "merge", *["accept"] * (not is_sandboxed)):
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         say(f"{verb}: {output.command(options.printed, 'run', *words)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import mount_paths, output
@@ -19,7 +19,7 @@ from nokv.errors import MergeConflict, NotADirectory, UsageError
 from nokv.types.limits import MERGE_STEPS_MAX
 
 if TYPE_CHECKING:
-    from nokv.client import AsyncClient, Conflict, Difference, GitRepository, MergeResult
+    from nokv.client import AsyncClient, Conflict, Difference, GitCommit, GitRepository, MergeResult
 
 LEFT_OUT_MAX: Final = 10
 """Ignored paths that are printed."""
@@ -218,14 +218,21 @@ async def perform(
     return 0
 
 
+def commit_lines(
+    commits: Sequence[GitCommit], refs: Sequence[str], steps: Sequence[tuple[str, str]]
+) -> list[str]:
+    """Return indented lines for commits, the refs that keep them, and the next commands."""
+    lines = [f"{commit.id[:8]} {commit.subject}" for commit in commits[:COMMITS_MAX]]
+    lines += ["... and more"] * (len(commits) > COMMITS_MAX)
+    lines += [f"kept as {ref}" for ref in refs]
+    lines += [f"{purpose}: {command}" for purpose, command in steps]
+    return [f"  {output.shown(line)}" for line in lines]
+
+
 def _git_lines(done: MergeResult, *, is_dry: bool) -> Iterator[str]:
     for one in done.repositories:
-        lines = [f"{commit.id[:8]} {commit.subject}" for commit in one.commits[:COMMITS_MAX]]
-        lines += ["... and more"] * (len(one.commits) > COMMITS_MAX)
-        lines += [f"kept as {ref}" for ref in one.refs]
-        lines += [f"{purpose}: {command}" for purpose, command in one.next_steps if not is_dry]
         yield output.shown(f"{one.path}: {one.summary}")
-        yield from (f"  {output.shown(line)}" for line in lines)
+        yield from commit_lines(one.commits, one.refs, () if is_dry else one.next_steps)
         yield from (f"warning: {output.shown(text)}" for text in one.warnings)
 
 

@@ -38,6 +38,7 @@ from nokv.client.reads import Part, ReadHandle
 from nokv.client.tokens import Tokens
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
 from nokv.client.versions.diff import Comparison, Difference
+from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
 from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.snapshots import (
@@ -627,6 +628,45 @@ class Runs(Part):
             with suppress(NokvError):
                 await self.renew(name)
         return result
+
+    async def fetch(
+        self, name: str, path: AnyPath | None = None, *, force: bool = False
+    ) -> Fetched:
+        """Bring the work of a copy into the original's git repository, as `nokv/NAME/work`.
+
+        Uncommitted changes become one further commit. The original gets only objects and refs, and
+        no program or filter of the copy runs. A command may still work in the copy.
+
+        Args:
+            name: the copy.
+            path: the original, if it was renamed.
+            force: fetch the copy even if it `is_incomplete`.
+
+        Raises:
+            InvalidArgument: an object of a commit is missing or damaged.
+            NotPermitted: the copy is incomplete.
+            NotSupported: there is no repository, or NoKV does not parse it.
+        """
+        from nokv.client.versions.fetching.fetch import Fetch  # dulwich loads slowly
+
+        run, snapshots = await self.get(name), Snapshots(self._core, self._options)
+        if not force and await self.is_incomplete(name):
+            hint = f"check it, then: nokv run --fetch {run.name} --force"
+            raise NotPermitted(f"copy {run.name} is incomplete", hint=hint)
+        mark, original = f"{run.snapshot}-{os.urandom(4).hex()}", run.path if path is None else path
+        states: list[SnapshotReply | SnapshotMade] = [await snapshots.get(run.snapshot)]
+        async with AsyncExitStack() as stack:
+            for at, pin in (_address(run), f"{mark}-new"), (address(original), f"{mark}-0"):
+                states.append(await self._pin(at, pin, original))
+                stack.push_async_callback(snapshots.delete, pin)
+            home = await self._core.shards.core(shard_of(states[0].version))
+            found = await Fetch(home, self._options, run.name).run(
+                [(At(one.view, one.inode), one.version) for one in states],
+                Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
+            )
+        with suppress(NokvError):
+            await self.renew(name)
+        return found
 
     async def renew(self, name: str) -> None:
         """Keep a copy for another week, unless its snapshot is held."""

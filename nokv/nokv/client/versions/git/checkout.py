@@ -68,6 +68,13 @@ class Checkout:
         """The staged files. Raises ValueError."""
         return parse_index(self.folder.read(b"index", INDEX_BYTES_MAX), self.form.oid_length)
 
+    @cached_property
+    def whole_index(self) -> frozenset[tuple[bytes, bytes, bytes, bytes]]:
+        """`Index.entries`, with those of the shared part of a split index."""
+        shared = self.index.shared.encode()
+        data = shared and self.folder.read(shared, INDEX_BYTES_MAX)
+        return self.index.entries | parse_index(data, self.form.oid_length).entries
+
     def has_index_file_of(self, other: Checkout) -> bool:
         """Return whether nobody has rewritten the index between two states."""
         nodes = (one.entries.get(b"index") for one in (self, other))

@@ -13,11 +13,12 @@ from typing import Final
 from dulwich.objects import S_ISGITLINK, Commit, ShaFile, Tag, Tree
 from dulwich.pack import pack_header_chunks, write_pack_index_v2, write_pack_object
 
-from nokv.client.versions.git.objects import BLOB, COMMIT, TREE, Objects
+from nokv.client.versions.git.objects import BLOB, COMMIT, TREE, Objects, Raw
 from nokv.errors import ResultTooLarge
 
 OBJECTS_MAX: Final = 250_000
 INFLATED_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
+ADDED_BYTES_MAX: Final = 1024 * 1024 * 1024
 
 _Link = tuple[bytes, int]
 """An id that an object names, and the type that it must have."""
@@ -39,6 +40,8 @@ class Transfer:
             raise ResultTooLarge(f"it has over {OBJECTS_MAX} new objects")
         self.ids: dict[bytes, int] = {}
         """The id and the type of each one."""
+        self._added: dict[bytes, Raw] = {}
+        self._room = ADDED_BYTES_MAX
         users: dict[bytes, list[bytes]] = defaultdict(list)
         links: set[_Link] = set()
         for name in source.prefetching(new):
@@ -83,8 +86,21 @@ class Transfer:
 
     def parsed(self, name: bytes) -> ShaFile:
         """Return an object that the target will have. Raises ValueError."""
+        return self._read(name).parsed(self._source.form)
+
+    def _read(self, name: bytes) -> Raw:
         objects = self._source if name in self.ids else self._target
-        return objects.read(name).parsed(objects.form)
+        return self._added.get(name) or objects.read(name)
+
+    def add(self, raw: Raw) -> bytes:
+        """Include a new object, and return its id. Raises ResultTooLarge."""
+        name = raw.id(self._source.form)
+        if name not in self.ids and self._target.lacking([name]):
+            self._room -= len(raw.data)
+            if self._room < 0:
+                raise ResultTooLarge(f"its uncommitted files have over {ADDED_BYTES_MAX} bytes")
+            self.ids[name], self._added[name] = raw.kind, raw
+        return name
 
     def write_pack(self, path: Path) -> tuple[bytes, bytes]:
         """Write the objects to a local file. Return its name in git's store, and its index."""
@@ -94,7 +110,7 @@ class Transfer:
         with path.open("wb") as pack:
             pack.write(header)
             for name in self._source.prefetching([*self.ids]):
-                offset, (kind, data) = pack.tell(), self._source.read(name)
+                offset, (kind, data) = pack.tell(), self._read(name)
                 crc = write_pack_object(pack.write, kind, [data], form, sha=digest)
                 rows.append((bytes.fromhex(name.decode()), offset, crc))
             pack.write(digest.digest())

@@ -6,8 +6,6 @@ If a rule file or an index cannot be read, nothing that depends on it counts as 
 
 from __future__ import annotations
 
-import codecs
-import io
 import posixpath
 import re
 from collections.abc import Sequence
@@ -205,14 +203,9 @@ class _Rules:
 def _patterns(data: bytes) -> list[Pattern]:
     if not data:
         return []
-    from dulwich.ignore import Pattern, read_ignore_patterns
-    from dulwich.wildmatch import MalformedPattern
+    from nokv.client.versions.git.path_rules import ignore_patterns  # dulwich loads slowly
 
-    found = []
-    for line in read_ignore_patterns(io.BytesIO(data.removeprefix(codecs.BOM_UTF8))):
-        with suppress(MalformedPattern, re.error):  # in git it matches nothing
-            found.append(Pattern(line))
-    return found
+    return ignore_patterns(data)
 
 
 def _ignores(scope: _Scope, path: str, *, is_dir: bool) -> bool:

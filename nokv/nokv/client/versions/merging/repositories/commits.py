@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from dulwich.objects import Commit
@@ -12,7 +12,7 @@ from dulwich.objects import Commit
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import HEAD, resolve, tips_of
-from nokv.client.versions.git.folder import is_file
+from nokv.client.versions.git.folder import Folder, is_file
 from nokv.client.versions.git.history import History
 from nokv.client.versions.git.transfer import Transfer
 from nokv.client.versions.merging.repositories.following import Sides
@@ -35,7 +35,10 @@ class Commits:
     def __init__(self, repository: Repository, sides: Sides, transfer: Transfer) -> None:
         self.sides, self.transfer, self.history = sides, transfer, History(transfer.parsed)
         base, source, target = sides
-        self._prefix = b"%b/%b/" % (layout.KEPT_REFS, _plain(encode_name(repository.policy.label)))
+        self._prefix = b"%b/%b/" % (
+            layout.KEPT_REFS,
+            plain_name(encode_name(repository.policy.label)),
+        )
         self.refs, stashes = target.refs, target.stashes
         """The target's refs afterwards, without the new ones of `kept`."""
         if repository.way is Way.NEW:
@@ -45,15 +48,19 @@ class Commits:
             stashes = source.stashes if source.stashes != base.stashes else stashes
         old, theirs, ours = (tips_of(one.refs, one.stashes) for one in sides)
         final = tips_of(self.refs, stashes)
-        self.tips = _local(theirs - old)
+        self.tips = local_tips(theirs - old)
         """The source's new values of branches, tags, stashes and detached HEADs."""
         for name, value in sorted(self.tips | (final - ours)):
             if transfer.missing([value]):
                 raise ValueError(f"an object below {decode_name(name)} is missing or damaged")
-        self.kept = self._keep(self.tips | _local(ours - final), _local(final), final - ours)
+        self.kept = self._keep(
+            self.tips | local_tips(ours - final), local_tips(final), final - ours
+        )
         """The name and the id of each ref that keeps commits."""
         paths = (one for one in repository.changes if layout.is_large_file(one))
-        self.large_files = self._check_large([one for one in paths if not repository.shows(one)])
+        self.large_files = new_large_files(
+            sides, [one for one in paths if not repository.shows(one)]
+        )
 
     def arriving(self) -> dict[bytes, Commit]:
         """Return the source's commits that the target's HEAD and branches lack, newest first."""
@@ -74,49 +81,49 @@ class Commits:
         known = {resolve(self.refs), *(value for name, value in final if name in names)}
         lost = self.history.beyond({value for _, value in wanted}, known)
         return {
-            self._name(name, value): value
+            kept_name(self._prefix, name, value, self.refs, self.sides.target.refs): value
             for name, value in sorted(wanted)
             if value in lost or (self.history.commit(value) or (b"",))[0] != value  # or it is a tag
         }
 
-    def _name(self, name: bytes, value: bytes) -> bytes:
-        """Return a name that is free, or has this value already."""
-        own = re.sub(rb"^refs/(heads/|tags/|remotes/nokv/)?|-%b$" % value[:SHORT], b"", name)
-        found = b"%b%b-%b" % (self._prefix, _plain(own), value[:SHORT])
-        while any(refs.get(found, value) != value for refs in (self.refs, self.sides.target.refs)):
-            found += b"+"
-        return found
 
-    # ------------------------------------------------------------ git-lfs
-
-    def _check_large(self, paths: list[bytes]) -> list[bytes]:
-        """Return the files of git-lfs that the target lacks."""
-        theirs, ours = self.sides.source.folder.find(paths), self.sides.target.folder.find(paths)
-        new = [path for path, node in theirs.items() if is_file(node) and path not in ours]
-        if sum(theirs[path].size for path in new) > LARGE_BYTES_MAX:
-            raise ResultTooLarge(f"its new files of git-lfs have over {LARGE_BYTES_MAX} bytes")
-        for path in new:
-            digest = hashlib.sha256()
-            for block in self.blocks(path):
-                digest.update(block)
-            if not path.endswith(digest.hexdigest().encode()):
-                raise ValueError(f"{path.decode()} is damaged")
-        return new
-
-    def blocks(self, path: bytes) -> Iterator[bytes]:
-        """Yield the contents of a file of the source."""
-        folder = self.sides.source.folder
-        for offset in range(0, folder.find([path])[path].size, BLOCK_BYTES):
-            yield folder.read_range(path, offset, BLOCK_BYTES)
+def kept_name(prefix: bytes, name: bytes, value: bytes, *taken: Mapping[bytes, bytes]) -> bytes:
+    """Return the name of a ref that is free, or has this value already."""
+    own = re.sub(rb"^refs/(heads/|tags/|remotes/nokv/)?|-%b$" % value[:SHORT], b"", name)
+    found = b"%b%b-%b" % (prefix, plain_name(own), value[:SHORT])
+    while any(refs.get(found, value) != value for refs in taken):
+        found += b"+"
+    return found
 
 
-def _local(tips: _Tips) -> _Tips:
+def new_large_files(sides: Sides, paths: list[bytes]) -> list[bytes]:
+    """Return the files of git-lfs that the target lacks."""
+    theirs, ours = sides.source.folder.find(paths), sides.target.folder.find(paths)
+    new = [path for path, node in theirs.items() if is_file(node) and path not in ours]
+    if sum(theirs[path].size for path in new) > LARGE_BYTES_MAX:
+        raise ResultTooLarge(f"its new files of git-lfs have over {LARGE_BYTES_MAX} bytes")
+    for path in new:
+        digest = hashlib.sha256()
+        for block in blocks_of(sides.source.folder, path):
+            digest.update(block)
+        if not path.endswith(digest.hexdigest().encode()):
+            raise ValueError(f"{path.decode()} is damaged")
+    return new
+
+
+def blocks_of(folder: Folder, path: bytes) -> Iterator[bytes]:
+    """Yield the contents of a file."""
+    for offset in range(0, folder.find([path])[path].size, BLOCK_BYTES):
+        yield folder.read_range(path, offset, BLOCK_BYTES)
+
+
+def local_tips(tips: _Tips) -> _Tips:
     """Return the tips that no fetch can bring back."""
     fetched = b"refs/remotes/", b"refs/prefetch/"
     return {one for one in tips if layout.is_kept_ref(one[0]) or not one[0].startswith(fetched)}
 
 
-def _plain(name: bytes) -> bytes:
+def plain_name(name: bytes) -> bytes:
     """Return one component of a ref, which needs no quotes in a shell."""
     words = re.findall(rb"\w+(?:\.(?!lock)\w+)*", name[:100])
     return b"-".join(words) or b"unnamed"

@@ -22,7 +22,7 @@ from nokv.client.versions.merging.file_conflicts import attributes_of
 from nokv.client.versions.merging.identity import MergeFile
 from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.planning import MergedTree
-from nokv.client.versions.merging.repositories.commits import Commits
+from nokv.client.versions.merging.repositories.commits import Commits, blocks_of
 from nokv.client.versions.merging.repositories.places import Places
 from nokv.client.versions.merging.repositories.policy import (
     BRANCH,
@@ -198,10 +198,12 @@ class GitMerge:
     def _add(self, repository: Repository, options: Options, scratch: Path) -> None:
         commits, wait, file = self._commits[repository], self._reading.wait, scratch / "file"
         known = repository.folders[TARGET].items(_LISTED)
-        git, writer = known[b""], Writer(self._states.loader.core, options, known)
+        git, like = known[b""], known[b"objects"].node
+        directories = {path: one.at for path, one in known.items() if one.is_directory}
+        writer = Writer(self._states.loader.core, options, like, directories)
         for path in commits.large_files:
             with file.open("wb") as copy:
-                copy.writelines(commits.blocks(path))
+                copy.writelines(blocks_of(commits.sides.source.folder, path))
             wait(writer.add(path, file))
         if commits.transfer.ids:
             name, index = commits.transfer.write_pack(file)

@@ -1,4 +1,4 @@
-"""Add files to the target's repository, before the merge and without replacing any."""
+"""Write objects and refs into the target's repository."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from nokv.client.cluster.options import Options
 from nokv.client.files.upload import uploading
 from nokv.client.paths import decode_name
 from nokv.client.versions.git.folder import Folder
-from nokv.client.versions.merging.states import Item
 from nokv.errors import AlreadyExists, NotADirectory, NotFound
 from nokv.types.commands import Atomic, Mkdir, Publish, PublishMode, SetAttr
+from nokv.types.merges import Node
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At, Caller
 from nokv.wire.codec import checked
@@ -33,21 +33,27 @@ def may_add(git: Folder, caller: Caller) -> bool:
 class Writer:
     """Creates entries with the mode of `objects`; for root, also with its owner and group."""
 
-    def __init__(self, core: Core, options: Options, known: dict[bytes, Item]) -> None:
-        """`known` has at least `.git` and `objects`, by their paths in `.git`."""
-        self._core, self._options, self._like = core, options, known[b"objects"].node
-        self._directories = {path: one.at for path, one in known.items() if one.is_directory}
+    def __init__(self, core: Core, options: Options, like: Node, known: dict[bytes, At]) -> None:
+        """`like` is `objects`. `known` has directories by their paths in `.git`, at least that."""
+        self._core, self._options, self._like, self._directories = core, options, like, known
 
     async def add(self, path: bytes, contents: bytes | Path) -> None:
         """Create a file, unless another merge has just done so."""
+        with suppress(AlreadyExists):
+            await self.replace(path, contents, None)
+
+    async def replace(self, path: bytes, contents: bytes | Path, old: Node | None) -> None:
+        """Write a file. Raises AlreadyExists or GenerationMismatch if it is no longer `old`."""
         above, _, name = path.rpartition(b"/")
         parent = await self._directory(above)
         mode = self._like.mode & (0o444 if path.startswith(b"objects/") else 0o666)
         async with uploading(self._core, self._options) as upload:
             await upload.upload(contents)
-            op = upload.op(parent, name, PublishMode.CREATE, file_mode=mode)
-            with suppress(AlreadyExists):
-                checked(await upload.publish(self._with_owner(op)))
+            how = PublishMode.REPLACE_GENERATION if old else PublishMode.CREATE
+            op = upload.op(
+                parent, name, how, file_mode=mode, if_generation=old.generation if old else 0
+            )
+            checked(await upload.publish(self._with_owner(op)))
 
     async def _directory(self, path: bytes) -> At:
         if path not in self._directories:

@@ -1,0 +1,122 @@
+"""Choose the objects and the refs of a fetch, and describe them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from itertools import islice
+
+from dulwich.objects import Commit
+
+from nokv.client.versions.fetching.result import Fetched
+from nokv.client.versions.fetching.stored_folder import StoredFolder
+from nokv.client.versions.fetching.uncommitted import Uncommitted
+from nokv.client.versions.fetching.user_settings import UserSettings
+from nokv.client.versions.git import layout
+from nokv.client.versions.git.checkout import resolve, tips_of
+from nokv.client.versions.git.history import History
+from nokv.client.versions.git.objects import COMMIT, Objects, Raw
+from nokv.client.versions.git.transfer import Transfer
+from nokv.client.versions.merging.repositories.commits import kept_name, local_tips, plain_name
+from nokv.client.versions.merging.repositories.following import Sides
+from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming, shown_commit
+from nokv.errors import quoted
+
+
+class Branch:
+    """Blocks while it reads. Raises ValueError for damage, and ResultTooLarge.
+
+    Args:
+        name: of the copy.
+        trees: the copy when it began, the copy now, and the original.
+        sides: their repositories.
+        changed: the paths at and below which the first two may differ.
+    """
+
+    def __init__(
+        self, name: str, trees: list[StoredFolder], sides: Sides, changed: set[bytes]
+    ) -> None:
+        self._sides, self._label = sides, plain_name(name.encode())
+        _, source, target = sides
+        theirs, ours = (Objects(one.folder, target.form) for one in (source, target))
+        self.transfer = Transfer(theirs, ours, target.shallow, strictly=True)
+        self._history, self._settings = History(self.transfer.parsed), UserSettings(target.config)
+        self._head = resolve(source.refs)
+        if self._head and (self._history.commit(self._head) or (b"",))[0] != self._head:
+            raise ValueError("an object below its HEAD is missing or damaged")
+        self._files = Uncommitted(trees, sides, self._settings, self.transfer)
+        self.ref = b"%b/%b/work" % (layout.KEPT_REFS, self._label)
+        self.old = resolve(target.refs, self.ref)
+        self.tip = self._with_uncommitted(changed)
+        self.kept = self._keep()
+        """The name and the id of each further ref."""
+
+    def _with_uncommitted(self, changed: set[bytes]) -> bytes:
+        base, history = self._sides.base, self._history
+        # A file may have been committed, and then have got its first contents back.
+        committed = history.changes(resolve(base.refs), self._head)
+        head, old = history.commit(self._head), history.commit(self.old)
+        tree = self._files.tree(head[1].tree if head else b"", changed.union(committed))
+        if head and head[1].tree == tree:
+            return self._head
+        parents = [self._head] * bool(head)
+        if old and (old[1].tree, old[1].parents) == (tree, parents):
+            return self.old
+        when = max(int(time.time()), head[1].commit_time if head else 0)
+        who = b"%b %d %b" % (self._settings.author, when, time.strftime("%z").encode())
+        lines = [b"tree " + tree, *(b"parent " + one for one in parents)]
+        lines += [b"author " + who, b"committer " + who, b""]
+        lines += [b"Add the uncommitted work of copy " + self._label, b""]
+        return self.transfer.add(Raw(COMMIT, b"\n".join(lines)))
+
+    def _keep(self) -> dict[bytes, bytes]:
+        old, theirs, _ = (tips_of(one.refs, one.stashes) for one in self._sides)
+        tips = sorted(local_tips(theirs - old) | ({(b"work", self.old)} if self.old else set()))
+        if self.transfer.missing(value for _, value in tips):
+            raise ValueError("an object below one of its refs is missing or damaged")
+        lost = self._history.beyond((value for _, value in tips), [self.tip])
+        prefix = self.ref.removesuffix(b"work")
+        return {
+            kept_name(prefix, name, value, self._sides.target.refs): value
+            for name, value in tips
+            if value in lost
+            or (self._history.commit(value) or (b"",))[0] != value  # or it is a tag
+        }
+
+    def report(self) -> Fetched:
+        """Describe the branch."""
+        target = self._sides.target
+        ref, *kept = (one.removeprefix(b"refs/remotes/").decode() for one in (self.ref, *self.kept))
+        commits = self._history.beyond([self.tip], [resolve(target.refs)])
+        remotes = [
+            one[-1].decode(errors="replace")
+            for one in target.config.sections()
+            if one[0] == b"remote"
+        ]
+        remote = quoted(remotes[0]) if len(remotes) == 1 else "origin"
+        steps = (
+            ("read it", f"git log -p ..{ref}"),
+            ("merge it", f"git merge {ref}"),
+            ("push it", f"git push {remote} {ref}:refs/heads/{self._label.decode()}"),
+        )
+        return Fetched(
+            ref,
+            self.tip.decode(),
+            self.tip != self._head,
+            tuple(shown_commit(*one) for one in islice(commits.items(), COMMITS_MAX)),
+            tuple(kept),
+            tuple(self._warnings(commits)),
+            steps * bool(commits),
+        )
+
+    def _warnings(self, commits: dict[bytes, Commit]) -> Iterator[str]:
+        added: set[bytes] = set()
+        for name, one in commits.items():
+            changes = self._history.changes(next(iter(one.parents), b""), name)
+            added.update(path for path, value in changes.items() if value)
+        text = "the commits add paths that you ignore, and git merge would overwrite yours"
+        yield from naming(text, [*filter(self._files.is_ignored, added)])
+        for reason, paths in self._files.left_out.items():
+            yield from naming(f"changes remain in the copy, because {reason}", paths)
+        if self._sides.source.unfinished:
+            yield "the copy is within a merge or rebase, so files may have conflict markers"

@@ -1,0 +1,166 @@
+"""Make the tree that `git add` would, of only the paths that a copy has changed."""
+
+from __future__ import annotations
+
+import stat
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from dulwich.objects import S_ISGITLINK, ObjectID, Tree
+
+from nokv.client.versions.fetching.stored_folder import StoredFolder
+from nokv.client.versions.fetching.user_settings import UserSettings
+from nokv.client.versions.git.folder import is_directory, is_file
+from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
+from nokv.client.versions.git.path_rules import PathRules, prefixes
+from nokv.client.versions.git.transfer import Transfer
+from nokv.client.versions.merging.repositories.following import Sides
+from nokv.types.merges import Node
+
+_FILTERS: Final = (b"filter", b"working-tree-encoding", b"ident")
+_SKIP_WORKTREE: Final = 0x40
+_TOGETHER: Final = 64
+_SMALL_BYTES: Final = 256 * 1024
+
+_Entry = tuple[int, bytes]
+"""A mode and an id."""
+
+
+class Uncommitted:
+    """The working files of a copy. It runs no filter of git, and blocks.
+
+    Args:
+        trees: the copy when it began, the copy now, and the original.
+        sides: their repositories.
+    """
+
+    def __init__(
+        self,
+        trees: list[StoredFolder],
+        sides: Sides,
+        settings: UserSettings,
+        transfer: Transfer,
+    ) -> None:
+        self.left_out: dict[str, set[bytes]] = defaultdict(set)
+        """A reason -> the changed paths that remain only in the copy."""
+        self._base, self._copy, _ = trees
+        self._settings, self._transfer = settings, transfer
+        self._rules = [PathRules(one, settings.ignores, settings.attributes) for one in trees]
+        tracked = [{entry[0] for entry in one.whole_index} for one in sides]
+        flags = ((one[0], one[3][2:]) for one in sides.source.whole_index)
+        self._skipped = {path for path, more in flags if more and more[0] & _SKIP_WORKTREE}
+        """Git disregards their working files, as in a sparse checkout."""
+        self._ours, self._theirs = (
+            files.union(*map(prefixes, files)) for files in (tracked[0] | tracked[2], tracked[1])
+        )
+        self._directories: dict[bytes, dict[bytes, _Entry]] = {}
+        """The entries of the new tree, by the prefix of their paths."""
+
+    def is_ignored(self, path: bytes) -> bool:
+        """Return whether the original ignores a path, or did so when the copy began."""
+        return path not in self._ours and any(one.ignores(path) for one in self._rules[::2])
+
+    def tree(self, committed: bytes, changed: Iterable[bytes]) -> bytes:
+        """Return the id of a committed tree with the working files at and below `changed`."""
+        self._directories = {b"": self._entries(committed)}
+        tops = sorted(changed)
+        paths = sorted({*self._files(self._base, tops), *self._files(self._copy, tops)})
+        nodes = self._copy.find(paths)
+        for first in range(0, len(paths), _TOGETHER):
+            self._copy.read_many(some := paths[first : first + _TOGETHER], _SMALL_BYTES)
+            for path in some:
+                self._stage(path, nodes.get(path))
+        for prefix in sorted(self._directories, reverse=True)[:-1]:  # each before its parent
+            above, slash, name = prefix[:-1].rpartition(b"/")
+            entries, parent = self._directories[prefix], self._directories[above + slash]
+            if name in parent and not stat.S_ISDIR(parent[name][0]):
+                continue
+            parent.pop(name, None)
+            if entries:
+                parent[name] = stat.S_IFDIR, self._store(entries)
+        return self._store(self._directories[b""])
+
+    def _files(self, tree: StoredFolder, level: list[bytes]) -> Iterator[bytes]:
+        """Yield the paths at and below these ones that are no directories, and that count."""
+        seen: set[bytes] = set()
+        while level := [one for one in level if one not in seen and self._is_reached(one)]:
+            seen.update(level)
+            folders = {path for path, node in tree.find(level).items() if is_directory(node)}
+            yield from (one for one in level if one not in folders and self._counts(one))
+            level = [*tree.listing(one for one in folders if self._counts(one + b"/"))]
+
+    def _is_reached(self, path: bytes) -> bool:
+        return b".git" not in path.lower().split(b"/") and all(
+            map(self._counts, prefixes(path)[1:])
+        )
+
+    def _counts(self, path: bytes) -> bool:
+        """Return whether a path belongs into the commit. That of a directory ends with a slash."""
+        if path in self._skipped or self.is_ignored(path):
+            return False
+        if path in self._theirs:
+            return True
+        if path not in self._ours and self._rules[1].ignores(path):
+            self.left_out["only the copy ignores them"].add(path)
+        elif path.endswith(b"/") and self._copy.find([path + b".git"]):
+            self.left_out["they are other repositories"].add(path)
+        else:
+            return True
+        return False
+
+    def _stage(self, path: bytes, node: Node | None) -> None:
+        entries, (*above, name) = self._directories[b""], path.split(b"/")
+        for prefix, one in zip(prefixes(path)[1:], above, strict=True):
+            mode, tree = entries.get(one, (0, b""))
+            if prefix not in self._directories:
+                self._directories[prefix] = self._entries(tree if stat.S_ISDIR(mode) else b"")
+            if node is not None and not stat.S_ISDIR(mode):
+                entries.pop(one, None)
+            entries = self._directories[prefix]
+        old = entries.get(name, (0, b""))
+        if node is None or (
+            is_directory(node) and not (stat.S_ISDIR(old[0]) or S_ISGITLINK(old[0]))
+        ):
+            if not stat.S_ISDIR(old[0]):  # its files are staged one by one
+                entries.pop(name, None)
+        elif stat.S_ISLNK(node.mode):
+            entries[name] = stat.S_IFLNK, self._transfer.add(Raw(BLOB, self._copy.read_link(path)))
+        elif is_file(node) and (data := self._contents(path, node, old)) is not None:
+            is_program = (node.mode if self._settings.has_modes else old[0]) & stat.S_IXUSR
+            entries[name] = (
+                0o100755 if is_program else 0o100644,
+                self._transfer.add(Raw(BLOB, data)),
+            )
+
+    def _contents(self, path: bytes, node: Node, old: _Entry) -> bytes | None:
+        """Return what git would store for a file; None if it is left out."""
+        theirs, ours = (one.attributes(path) for one in self._rules[1:])
+        if any(one.get(name) for one in (theirs, ours) for name in _FILTERS):
+            self.left_out["they need a filter such as git-lfs, so commit them there"].add(path)
+            return None
+        if node.size > OBJECT_BYTES_MAX:
+            self.left_out["they are too large"].add(path)
+            return None
+        data, text = self._copy.read(path, OBJECT_BYTES_MAX), theirs.get(b"text")
+        if text is None:
+            text = True if theirs.get(b"eol") else b"auto" * self._settings.converts_lines
+        if not text or b"\r\n" not in data:
+            return data
+        plain = data.replace(b"\r\n", b"\n")
+        if text is True:
+            return plain
+        had_crlf = stat.S_ISREG(old[0]) and b"\r\n" in self._transfer.parsed(old[1]).as_raw_string()
+        return data if had_crlf or b"\0" in plain or b"\r" in plain else plain
+
+    def _entries(self, name: bytes) -> dict[bytes, _Entry]:
+        found = self._transfer.parsed(name) if name else Tree()
+        if not isinstance(found, Tree):
+            raise ValueError(f"object {name.decode()} is not a tree")
+        return {one.path: (one.mode, one.sha) for one in found.iteritems()}
+
+    def _store(self, entries: dict[bytes, _Entry]) -> bytes:
+        tree = Tree()
+        for name, (mode, value) in entries.items():
+            tree.add(name, mode, ObjectID(value))
+        return self._transfer.add(Raw(TREE, tree.as_raw_string()))

@@ -1,0 +1,141 @@
+"""A fetch gives the work of a private copy as a branch (docs/reference/git.md)."""
+
+import random
+
+import pytest
+from tests.merging.git.test_commits import PRUNE, SHA256, SHALLOW
+
+from nokv.errors import InvalidArgument, NotSupported
+
+pytestmark = pytest.mark.fuse
+
+UNTOUCHED = "find . -type f | grep -v 'objects/\\|remotes/nokv/' | sort | xargs -d '\\n' cksum"
+ADDED = "git add -A 2>/dev/null; git write-tree"
+
+
+def begin(project, theirs, base=""):
+    project.ours(base)
+    run = project.fs.runs.start(project.repo, sandboxed=True)
+    project.private = run.copy
+    work(project, theirs)
+    return run.name
+
+
+def work(project, script):
+    """Run a script in the private copy, whose own path the mount hides."""
+    project.fs.rename(project.private, project.copy)
+    found = project.theirs(script)
+    project.fs.rename(project.copy, project.private)
+    return found
+
+
+def fetch(project, name):
+    before = project.ours(UNTOUCHED)
+    found = project.fs.runs.fetch(name)
+    assert project.ours(f"git fsck --strict --no-dangling && {UNTOUCHED}") == before
+    return found
+
+
+def files(project, found):
+    return set(project.ours(f"git ls-tree -r --name-only {found.ref}").split())
+
+
+def test_git_merges_commits_and_uncommitted_work(project):
+    base = "commit .gitignore .env; echo mine | tee .env note c"
+    name = begin(project, "commit a agent; echo 1 | tee .env new; rm b", base)
+    with project.fs.runs.working(name):
+        found = fetch(project, name)
+    assert (found.has_uncommitted, len(found.commits), found.warnings) == (True, 2, ())
+    project.ours(f"commit d owner; {dict(found.next_steps)['merge it']}")
+    assert project.ours("git status -s; cat a new .env; ls").split() == [
+        *("M", "c", "??", "note", "agent", "1", "mine", "a", "c", "d", "new", "note")
+    ]
+
+
+@pytest.mark.more
+def test_later_fetches_lose_no_tip(project):
+    name = begin(project, "git switch -qc side; commit a side; git switch -q main; echo 1 > b")
+    first = fetch(project, name)
+    assert fetch(project, name) == first
+    work(project, "echo 2 > b")
+    second = fetch(project, name)
+    project.ours(PRUNE)
+    work(project, "commit b 3")
+    last = fetch(project, name)
+    project.ours(f"{PRUNE}; git show {first.commit} {second.commit}")
+    assert not last.has_uncommitted
+    assert {"side", "3"} < project.subjects()
+    push = dict(last.next_steps)["push it"]
+    assert project.ours(f"git init -q --bare origin; {push}; git -C origin show {name}:b") == "3"
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("base", "theirs"),
+    [
+        (SHA256, "mkdir d; mv a d; chmod +x b; ln -s /etc/passwd link; mkfifo pipe"),
+        (SHALLOW, "commit a 1; commit d 1; echo 0 > a; rm d"),
+        ("rm -rf .git a b c; git init -q", "echo 1 > \"$(printf 'a \\377')\""),
+        ("mkdir d; commit d/x 1; commit .gitignore d/", "echo 2 | tee d/x d/y"),
+        ("commit .gitattributes '* text=auto'", "printf '1\\r\\n' > a; printf '\\0\\r\\n' > b"),
+        ("git config core.filemode false", "chmod +x a"),
+        ("mkdir d e; commit d/x 1; commit e/x 1", "git sparse-checkout set d; echo 2 > d/x"),
+        ("", "mkdir cache; echo '*' > cache/.gitignore; echo 1 | tee cache/x a"),
+    ],
+)
+def test_the_tree_is_that_of_git_add(project, base, theirs):
+    found = fetch(project, begin(project, theirs, base))
+    assert project.ours(f"git rev-parse {found.ref}^{{tree}}") == work(project, ADDED)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("seed", range(30))
+def test_random_changes(project, seed):
+    rng = random.Random(seed)
+
+    def script(*more):
+        steps = ["echo {2} > {0}", "mkdir -p {0}; echo {2} > {0}/d", "rm -r {0}", "mv -T {0} {1}"]
+        steps += ["rm -r {0}; echo {2} > {0}", "rm {0}; mkdir {0}; echo > {0}/a", "ln -sT x {0}"]
+        paths = ["a", "d", "e", "a/d", "d/a", "d/d", "d/e", "d.e"]
+        chosen = (rng.choice([*steps, *more]).format(*rng.sample(paths, 2), n) for n in range(12))
+        return f"set +e; {'; '.join(chosen)}; true"
+
+    commit = "git add -A; git commit -qm x"
+    base = f"{script()}; echo e/ > .gitignore; {commit}"
+    found = fetch(project, begin(project, script(commit), base))
+    assert project.ours(f"git rev-parse {found.ref}^{{tree}}") == work(project, ADDED)
+
+
+@pytest.mark.more
+def test_only_the_owner_decides_what_is_ignored(project, tmp_path, monkeypatch):
+    (tmp_path / "git").mkdir()
+    (tmp_path / "git/ignore").write_text("*.key\n")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    theirs = "rm .gitignore; echo 1 | tee .env x.key; git add .env"
+    name = begin(project, theirs, "commit .gitignore .env")
+    assert files(project, fetch(project, name)) == {"a", "b", "c"}
+    work(project, "git commit -qm 1; git rm -q .env; git commit -qm 2")
+    assert [one.rpartition(": ")[2] for one in fetch(project, name).warnings] == [".env"]
+
+
+@pytest.mark.more
+def test_filtered_files_and_other_repositories_are_named(project):
+    theirs = "echo '*.bin filter=lfs' > .gitattributes; git init -q sub; echo 1 | tee x.bin sub/x"
+    found = fetch(project, begin(project, theirs))
+    assert files(project, found) == {".gitattributes", "a", "b", "c"}
+    assert {one.rpartition(": ")[2] for one in found.warnings} == {"x.bin", "sub/"}
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("theirs", "error"),
+    [
+        ("commit a 1; rm .git/objects/$(git rev-parse @:a | sed 's|..|&/|')", InvalidArgument),
+        ("mv .git other; ln -s other .git", NotSupported),
+    ],
+)
+def test_a_damaged_copy_adds_nothing(project, theirs, error):
+    name, before = begin(project, theirs), project.ours("find .git")
+    with pytest.raises(error):
+        project.fs.runs.fetch(name)
+    assert project.ours("find .git") == before
