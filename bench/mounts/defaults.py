@@ -56,7 +56,7 @@ def _columns(bench: Bench, stack: ExitStack) -> dict[str, Column]:
     except ConfigError as error:
         print(f"NOT MEASURED: {error}")
         return {}
-    server, columns = bench.minio(stack), {}
+    server, columns = bench.minio(stack), dict[str, Column]()
     for build in (*bench.builds, bench.builds[0]._replace(name=OFF)):
         folder = bench.scratch(stack) / f"nokv-{len(columns)}"  # also the name of its bucket
         cluster = stack.enter_context(build.cluster(folder, 3, server.endpoint))
