@@ -151,7 +151,9 @@ class Survey:
             hourly = [one for one in versions[at:] if one < first_recent]
             n_bytes, n_files = sum(sizes[one] for one in hourly), sum(files[one] for one in hourly)
             bytes_max, files_max = BUDGET_BYTES_MIN, BUDGET_FILES_MIN
-            for one in versions[at:] if n_bytes > bytes_max or n_files > files_max else ():
+            for one in versions[at:]:
+                if n_bytes <= bytes_max and n_files <= files_max:
+                    break
                 size_bytes, entries = yield from self._size(view, one)
                 bytes_max, files_max = max(bytes_max, 2 * size_bytes), max(files_max, 2 * entries)
             if n_bytes <= bytes_max and n_files <= files_max:
