@@ -12,7 +12,15 @@ from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, Row, inherited
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
-from nokv.state.store.records import Grave, Inode, body_of, decode_grave, decode_inode, is_whiteout
+from nokv.state.store.records import (
+    Grave,
+    Inode,
+    body_of,
+    born_of,
+    decode_grave,
+    decode_inode,
+    is_whiteout,
+)
 from nokv.state.store.txn import Txn
 from nokv.types.values import FileType
 
@@ -27,7 +35,7 @@ def load(rows: Rows, view: int, ino: int) -> Grave | None:
 
 def note(txn: Txn, view: int, ino: int, inode: Inode) -> None:
     """Remember the rights of an inode before it is trashed, detached or deleted."""
-    if ino >= txn.history.next_inode or not txn.moments(view):
+    if ino >= txn.history.next_inode or not (moments := txn.moments(view)):
         return
     record, old = txn.view(view), load(txn, view, ino)
     assert record is not None, f"an inode of view {view}, which does not exist"
@@ -35,20 +43,22 @@ def note(txn: Txn, view: int, ino: int, inode: Inode) -> None:
     if old is not None:
         txn.delete_row(_META, keys.buried(view, old.version, ino))
         place = place or old.place
-    elif all(_is_same(one, inode, place) for one in _earlier(txn, view, ino)):
+    elif all(_is_same(one, inode, place) for one in (inode, *_earlier(txn, view, ino, moments[0]))):
         return
     grave = Grave(txn.version, inode.mode, inode.uid, inode.gid, inode.acls, place)
     txn.set_row(_META, keys.grave(view, ino), txn.encode(grave))
     txn.set_row(_META, keys.buried(view, txn.version, ino), b"")
 
 
-def _earlier(txn: Txn, view: int, ino: int) -> Iterator[Inode]:
-    """Yield all records of an inode that a moment may show."""
+def _earlier(txn: Txn, view: int, ino: int, oldest: int) -> list[Inode]:
+    """Return the replaced records of an inode that the moments from `oldest` on may show."""
     key = keys.inode(view, ino)
-    start, end = keys.history(_INODE, key, 0), keys.history(_INODE, key, PRESENT)
-    values = [txn.own(_INODE, key), inherited(txn, _INODE, key) if view else None]
+    if born_of(txn.own(_INODE, key) or b"") <= oldest:
+        return []
+    start, end = keys.history(_INODE, key, oldest), keys.history(_INODE, key, PRESENT)
+    values = [inherited(txn, _INODE, key) if view else None]
     values += [value for _, value in txn.own_scan(Family.HISTORY, start, end)]
-    return (decode_inode(body_of(one)) for one in values if one and not is_whiteout(one))
+    return [decode_inode(body_of(one)) for one in values if one and not is_whiteout(one)]
 
 
 def _is_same(then: Inode, last: Inode, place: tuple[int, bytes] | None) -> bool:
