@@ -94,6 +94,7 @@ class Laptop:
 @pytest.fixture
 def laptops(tmp_path, capfd, monkeypatch):
     settings = {"worker.grace_ms": 1, "worker.sweep_interval_ms": 500, "log.segment_bytes": 8 << 20}
+    settings["sessions.start_history"] = False  # these tests count what backups retain
     monkeypatch.setattr("nokv.cli.admin.up_down._settings", lambda _: settings)
     monkeypatch.delenv("NOKV_CLUSTER", raising=False)
     made = [Laptop(tmp_path / name, capfd) for name in "abc"]

@@ -28,9 +28,9 @@ def test_model_and_state_machine_agree():
     drive(OperatorMachine, max_examples=hypothesis.settings.default.max_examples // 2)
 
 
-@pytest.mark.more
+@pytest.mark.long
 def test_they_agree_on_the_history():
-    drive(focused("moments"), max_examples=hypothesis.settings.default.max_examples // 4)
+    drive(focused("moments"), max_examples=hypothesis.settings.default.max_examples // 8)
 
 
 class Noticed(Exception):

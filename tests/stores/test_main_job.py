@@ -186,6 +186,7 @@ def test_a_volume_keeps_what_it_must_and_frees_the_rest(volume: Volume, tmp_path
     assert is_same(data, tmp_path / "back")
     restored_cluster = read_identity(restored.data_dir).cluster.cluster
     volume.operate("backup", "delete", "b1", "--gone", restored_cluster)
+    volume.operate("volume", "history", "off")
 
     def is_all_freed() -> bool:
         """The grace may not have been over, nor the session of the killed client."""
