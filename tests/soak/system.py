@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import boto3
 from botocore.config import Config
 
 import nokv
+from nokv.client.versions.moments import set_history
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.testing.gateway import LocalGateway
@@ -59,6 +61,11 @@ def _end(process) -> None:
                 process.wait(STOP_S)
 
 
+async def _shorten_history(cluster) -> None:
+    async with nokv.connect(token=cluster.folder.token, caller=Caller()) as fs:
+        await set_history(fs.core, is_on=True, minute_s=1, hour_s=2)
+
+
 class System:
     """Three nodes with TLS, MinIO, two mounts, a gateway and the console. `stack` ends them."""
 
@@ -78,7 +85,9 @@ class System:
 
         store = Store("s3", BUCKET, minio.endpoint)
         self.cluster = cluster = stack.enter_context(
-            LocalCluster.start(directory=folder / "nodes", store=store, settings=SETTINGS, tls=True)
+            LocalCluster.start(
+                directory=folder / "nodes", store=store, settings=SETTINGS, tls=True, history=True
+            )
         )
         os.environ.update(cluster.folder.environment)
         self.pids = {f"node {node}": cluster.folder.pid(node) for node in cluster.nodes}
@@ -87,6 +96,7 @@ class System:
         self.fs = stack.enter_context(
             nokv.connect_sync(token=cluster.folder.token, caller=Caller())
         )
+        asyncio.run(_shorten_history(cluster))
         self.fs.trash.keep(KEEP_S)
         for name in WORKSPACES:
             self.fs.workspaces.create(f"/{name}", mode=0o777)
