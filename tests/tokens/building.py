@@ -643,7 +643,7 @@ ALLOWED: dict[type, Builder] = {
     r.ScanDir: _at_version(r.ScanDir, is_directory),
     r.BodyMap: _body_map,
     r.BodyMaps: _body_maps,
-    r.GetXattr: _at_version(r.GetXattr, anything, b"user.a"),
+    r.GetXattr: _at_version(r.GetXattr, is_file, b"user.a"),
     r.ListXattr: _at_version(r.ListXattr, anything),
     r.StatFs: lambda _: r.StatFs(),
     r.GetUsage: _at_version(r.GetUsage, is_directory),
