@@ -21,7 +21,7 @@ from nokv.client.copying.ranges import Origin
 from nokv.client.paths import basename, child, encode_name
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
-from nokv.client.restoring.equality import xattrs_of
+from nokv.client.restoring.equality import for_group, xattrs_of
 from nokv.client.restoring.plan import Id, Plan, Step, id_of, is_directory
 from nokv.client.trees.attributes import attribute_ops
 from nokv.client.trees.copy_tree import BATCH_BYTES
@@ -145,8 +145,9 @@ class Restorer:
         if attr.uid == self._caller.uid != 0 and not mode & stat.S_IWUSR:
             opening = [SetAttr(parent, mode=mode | stat.S_IWUSR)]
             closing = [SetAttr(parent, mode=mode)]
+        gid = attr.gid if mode & stat.S_ISGID else self._caller.gid
         async with all_or_none() as tasks:
-            reads = [tasks.create_task(self._ops(step, parent)) for step in batch]
+            reads = [tasks.create_task(self._ops(step, parent, gid)) for step in batch]
         parts = [one.result() for one in reads]
         ops = [*opening, *(op for part in parts for op in part), *closing]
         if len(batch) > 1 or first.was is None:
@@ -169,7 +170,7 @@ class Restorer:
         elif step.item.attr.nlink > 1:
             self._plan.linked.setdefault(self._plan.link_key(step), made)
 
-    async def _ops(self, step: Step, parent: At) -> list[InnerOp]:
+    async def _ops(self, step: Step, parent: At, gid: int) -> list[InnerOp]:
         """Return the commands for a name. The result of the last one has its new inode."""
         was, name = step.was, encode_name(basename(step.target))
         ops: list[InnerOp] = [] if step.now is None else [Trash(parent, name)]
@@ -188,7 +189,7 @@ class Restorer:
         else:
             ops.append(Mknod(parent, name, was.mode, was.rdev))
         xattrs = await xattrs_of(self._past, step.source, was)
-        return ops + attribute_ops(was, xattrs, place, self._caller)
+        return ops + attribute_ops(for_group(was, gid, self._caller), xattrs, place, self._caller)
 
     async def _do(self, ops: Sequence[InnerOp]) -> AtomicDone:
         result = await change(self._fs.core, self._options, Atomic(tuple(ops)))
@@ -248,6 +249,7 @@ class Restorer:
         ops: list[InnerOp] = []
         if added := [name for name in map(encode_name, names) if name not in xattrs]:
             ops = [SetAttr(place, mode=0o700), *(RemoveXattr(place, name) for name in added)]
+        was = for_group(was, now.gid, self._caller)
         await self._do(ops + attribute_ops(was, xattrs, place, self._caller))
         self._done(step, "adjusted")
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import stat
 
+from msgspec.structs import replace
+
 from nokv.client.paths import encode_name
 from nokv.client.reads import ReadHandle
 from nokv.client.trees.attributes import attribute_ops
@@ -11,11 +13,18 @@ from nokv.types.commands import SetAttr
 from nokv.types.values import At, Attr, Caller
 
 
+def for_group(was: Attr, gid: int, caller: Caller) -> Attr:
+    """Return what to restore. If `gid` replaces the old group, it gets no more than others."""
+    if not caller.uid or was.gid in (gid, caller.gid, *caller.groups):
+        return was
+    return replace(was, mode=was.mode & ~(stat.S_IRWXG & ~(was.mode << 3)))
+
+
 def has_same_rights(was: Attr, now: Attr, caller: Caller) -> bool:
     """Return whether owner and mode are as they were, or as near as the caller can restore them."""
     if (was.mode, was.uid, was.gid) == (now.mode, now.uid, now.gid):
         return True
-    best = attribute_ops(was, {}, At(), caller)[-1]
+    best = attribute_ops(for_group(was, now.gid, caller), {}, At(), caller)[-1]
     assert isinstance(best, SetAttr)
     return (
         now.uid == (caller.uid or was.uid)

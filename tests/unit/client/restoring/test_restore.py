@@ -270,3 +270,15 @@ async def test_a_file_that_is_too_large_for_one_command(monkeypatch):
             2,
         )
         assert await fs.restore(TOP, "then") == Restored()
+
+
+@in_loop
+async def test_another_group_gains_no_rights():
+    async with home() as (root, fs):
+        await root.chown(TOP, 7, 3001)
+        await root.chmod(TOP, 0o2771)
+        await fs.snapshots.create("/home", "s")
+        await fs.rmdir(TOP)
+        assert await fs.restore(TOP, "s") == Restored(added=1)
+        assert stat.S_IMODE((await fs.stat(TOP)).mode) == 0o711
+        assert await fs.restore(TOP, "s") == Restored()
