@@ -68,7 +68,7 @@ async def _timeline(fs: AsyncClient, options: argparse.Namespace) -> int:
     states = list(dropwhile(lambda one: one.file_type is None, found.states))
     if not states:
         message = "{} does not exist, and is not in the history"
-        raise NotFound(message, path, hint=why_empty(is_on=found.is_on))
+        raise NotFound(message, path, hint=why_empty(fs.core, is_on=found.is_on))
     if options.json:
         for one in states:
             fields = one._asdict() | {"suggested": one is found.suggested}
@@ -76,14 +76,16 @@ async def _timeline(fs: AsyncClient, options: argparse.Namespace) -> int:
         return 0
     print(output.table(("TIME", "ENTRIES", "SIZE"), [_row(one) for one in states]))
     if len(states) == 1:
-        output.note(f"{path} has no earlier state", why_empty(is_on=found.is_on))
+        output.note(f"{path} has no earlier state", why_empty(fs.core, is_on=found.is_on))
     elif found.suggested is None or not path.strip("/"):
         at = (found.suggested or states[-2]).at
         print(f"to see what has changed: {output.command(options, 'diff', at, path)}")
     else:
         how = ("--copy", "--missing") if found.is_removal else ("--copy",)
         goal = "get back what was removed" if found.is_removal else "go back to before it shrank"
-        print(f"to {goal}: {output.command(options, 'rollback', *how, path, found.suggested.at)}")
+        times = (one.at for one in (*found.written, found.suggested))
+        commands = (output.command(options, "rollback", *how, path, at) for at in times)
+        print(f"to {goal}: {'; '.join(commands)}")
     return 0
 
 

@@ -129,7 +129,9 @@ class HistoryView(SnapshotView):
         listed = await list_moments(self._core, self._options, At(path=parts, follow=False))
         path, rows = decode_name(join(without_dots(parts))), listed.rows
         if not rows:
-            raise VersionNotPinned("{} has no history", path, hint=why_empty(is_on=listed.is_on))
+            raise VersionNotPinned(
+                "{} has no history", path, hint=why_empty(self._core, is_on=listed.is_on)
+            )
         earlier = {one.version: one for one in rows if one.wall_ns < self._end_ns}
         hint = f"list its times: nokv history {quoted(path)}"
         if not earlier:
@@ -141,8 +143,10 @@ class HistoryView(SnapshotView):
         return earlier[version]
 
 
-def why_empty(*, is_on: bool) -> str:
+def why_empty(core: Core, *, is_on: bool) -> str:
     """Return the hint for a path without any earlier state."""
+    if core.caller.token:
+        return "a token sees only its write scopes, from its creation on, and if history is on"
     if is_on:
         return "a state is kept each minute, and you see only those that you may read"
     return "history is off here; see: nokv trash list; nokv snapshot list"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -15,13 +17,18 @@ from nokv.client.paths import AnyPath, at, shown_path
 from nokv.client.reads import ReadHandle
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.moments import list_moments
+from nokv.errors import CrossesShard, PermissionDenied, VersionNotPinned
+from nokv.paging import Pages
 from nokv.times import local_text
 from nokv.types.moments import HOUR_NS, Moment
-from nokv.types.reads import GetUsage, UsageReply
-from nokv.types.values import Attr, FileType
+from nokv.types.reads import DirPage, GetUsage, ReadDir, UsageReply
+from nokv.types.values import At, Attr, FileType
 
 PAUSE_NS: Final = 150 * 10**9
 """Losses that are so close in time count as one removal."""
+
+SEARCHED_MAX: Final = 50_000
+"""A state with more entries counts as written, without a search."""
 
 
 class PathState(NamedTuple):
@@ -48,6 +55,9 @@ class Timeline(NamedTuple):
     """Whether it then lost names, so that `only_missing` brings them back."""
     is_on: bool
     """Whether further states are kept."""
+    written: tuple[PathState, ...] = ()
+    """Later states during that removal which have newer files, the newest first. Restore the
+    missing files from these before those from `suggested`."""
 
 
 def labels(rows: Sequence[Moment]) -> list[str]:
@@ -69,24 +79,56 @@ async def timeline(core: Core, options: Options, path: AnyPath) -> Timeline:
     if kind == FileType.DIRECTORY:
         usage = await ask(core, options, GetUsage(at(path)), UsageReply)
     states.append(PathState("", time.time_ns(), kind, usage.entries, usage.bytes))
-    removal = before_loss(states, [one.entries + bool(one.file_type) for one in states])
+    counts = [one.entries + bool(one.file_type) for one in states]
+    removal = before_loss(states, counts)
     suggested = removal or before_loss(states, [one.size_bytes for one in states])
-    return Timeline(tuple(states), suggested, removal is not None, listed.is_on)
+    rows = listed.rows
+    during = range(_notable(counts)[-1], states.index(removal), -1) if removal else ()
+    written = [
+        states[n] for n in during if await _has_newer(core, options, rows[n], rows[n - 1].version)
+    ]
+    return Timeline(tuple(states), suggested, removal is not None, listed.is_on, tuple(written))
+
+
+async def _has_newer(core: Core, options: Options, state: Moment, version: int) -> bool:
+    """Return whether a directory may have a file that was written after a version."""
+    if state.attr is None or not 0 < state.entries <= SEARCHED_MAX:
+        return state.entries > 0
+    options, waiting = options._replace(at_version=state.version), [state.attr]
+
+    async def read(directory: Attr, after: bytes) -> DirPage:
+        place = At(directory.view, directory.inode)
+        request = ReadDir(place, after, plus=True, at_version=state.version)
+        return await ask(core, options, request, DirPage)
+
+    while waiting:
+        with suppress(CrossesShard, PermissionDenied, VersionNotPinned):
+            async for page in Pages(partial(read, waiting.pop()), b""):
+                for attr in filter(None, (one.attr for one in page.entries)):
+                    if file_type(attr) == FileType.DIRECTORY:
+                        waiting.append(attr)
+                    elif attr.generation > version:
+                        return True
+    return False
 
 
 def _type(attr: Attr | None) -> FileType | None:
     return None if attr is None else file_type(attr)
 
 
-def before_loss(states: Sequence[PathState], sizes: Sequence[int]) -> PathState | None:
-    """Return the state before the last notable loss, which may span several states.
+def _notable(sizes: Sequence[int]) -> list[int]:
+    """Return the states before each loss that leaves nothing, or has a tenth of the largest one.
 
-    A loss is notable if it leaves nothing, or has a tenth of the largest one. So a temporary file
-    that disappears before or after an accident does not mislead.
+    So a temporary file that disappears before or after an accident does not mislead.
     """
     losses = [before - after for before, after in pairwise(sizes)]
     least = max(1, max(losses, default=0) / 10)
-    notable = [n for n, loss in enumerate(losses) if loss >= least or 0 < loss == sizes[n]]
+    return [n for n, loss in enumerate(losses) if loss >= least or 0 < loss == sizes[n]]
+
+
+def before_loss(states: Sequence[PathState], sizes: Sequence[int]) -> PathState | None:
+    """Return the state before the last notable loss, which may span several states."""
+    losses, notable = [before - after for before, after in pairwise(sizes)], _notable(sizes)
     if not notable:
         return None
     first = notable[-1]
@@ -95,6 +137,6 @@ def before_loss(states: Sequence[PathState], sizes: Sequence[int]) -> PathState 
             break
         gap_ns = states[first + 1].wall_ns - states[n + 1].wall_ns
         is_adjacent = n == first - 1 and gap_ns <= HOUR_NS + PAUSE_NS  # only hours may be left
-        if losses[n] and (gap_ns <= PAUSE_NS or (is_adjacent and losses[n] >= least)):
+        if losses[n] and (gap_ns <= PAUSE_NS or (is_adjacent and n in notable)):
             first = n
     return states[first]

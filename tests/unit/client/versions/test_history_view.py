@@ -32,6 +32,21 @@ async def recorded():
 
 
 @in_loop
+async def test_an_edit_between_two_removals_returns():
+    async with recorded() as (running, fs, _):
+        await fs.unlink("/home/t/a")
+        await fs.write_bytes("/home/t/d/b", b"edited")
+        for path in ("/home/t/w", "/home/t"):
+            running.internal(RecordMoment())
+            await fs.remove_tree(path)
+        found = await fs.timeline("/home/t")
+        assert found.written == found.states[1:2]
+        for state in (*found.written, found.suggested):
+            await fs.restore("/home/t", state.at, only_missing=True)
+        assert [await fs.read(f"/home/t/{one}") for one in ("a", "d/b")] == [b"one\n", b"edited"]
+
+
+@in_loop
 async def test_a_removal_over_several_states_is_undone():
     async with recorded() as (running, fs, at):
         for path in ("/home/t/d", "/home/t"):
