@@ -15,6 +15,7 @@ from typing import Final
 import uvloop
 
 import nokv
+from bench.harness.caller import HISTORY
 from bench.harness.processes import cpu_s, node_pids
 from nokv.local.cluster import LocalCluster
 
@@ -60,7 +61,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     settings = {"auth.clients_max": 2 * CLIENTS}  # in 0.3.0, a token has no limit of its own
     with LocalCluster.start(
-        3, history=True, directory=sys.argv[1], settings=settings, tls=True
+        3, directory=sys.argv[1], settings=settings, tls=True, **HISTORY
     ) as cluster:
         os.environ.update(cluster.folder.environment)
         print(uvloop.run(_measure(cluster, float(sys.argv[2]))))

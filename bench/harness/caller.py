@@ -9,6 +9,7 @@ ends the nodes. Older checkouts run this file too, so it uses only their public 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import json
 import statistics
@@ -16,7 +17,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import uvloop
 
@@ -24,6 +25,11 @@ import nokv
 from bench.harness.processes import cpu_s, node_pids
 from nokv.client.fs import AsyncClient
 from nokv.testing.cluster import LocalCluster, Store
+
+HISTORY: Final[dict[str, Any]] = (
+    {"history": True} if "history" in inspect.signature(LocalCluster.start).parameters else {}
+)
+"""For `LocalCluster.start`. Older checkouts have no history."""
 
 OUTSTANDING: Final = 64
 RATE_MAX: Final = 50_000
@@ -93,7 +99,7 @@ def main() -> None:
     directory, nodes, endpoint = sys.argv[1:]
     # The directory's name is unique in a run, and so names the bucket.
     store = Store("s3", Path(directory).name, endpoint, region="us-east-1") if endpoint else None
-    with LocalCluster.start(int(nodes), history=True, directory=directory, store=store) as cluster:
+    with LocalCluster.start(int(nodes), directory=directory, store=store, **HISTORY) as cluster:
         uvloop.run(_serve(cluster))
 
 
