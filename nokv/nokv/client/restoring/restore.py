@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import chain
 from pathlib import PurePosixPath
 from posixpath import dirname
@@ -77,7 +77,8 @@ async def restore(
         trashed = (id_of(step.now) for step in steps if step.now is not None)
         await report_recent(fs.core, options, changed, on_recent, trashed)
     restorer = Restorer(fs, options, past, plan, report)
-    async with StoredImports(fs.core, options, at(changed), changed).kept():
+    stored = StoredImports(fs.core, options, at(changed), changed)
+    async with nullcontext() if only_missing or top.now is None else stored.kept():
         await restorer.run()
     return Restored(**restorer.counts)
 

@@ -54,7 +54,7 @@ from nokv.types.sources import (
     digest_of,
 )
 from nokv.types.values import At, StoredExtent
-from nokv.types.views import SnapshotDelete
+from nokv.types.views import SnapshotDelete, SnapshotRenew
 from nokv.wire.codec import checked
 from nokv.wire.rpc import Consistency
 
@@ -64,8 +64,8 @@ if TYPE_CHECKING:
 PARALLEL: Final = 4
 """Files that are stored at a time. Each has one chunk in memory."""
 
-LEASE_S: Final = 86_400.0
-"""Lease of the temporary snapshots."""
+LEASE_S: Final = 300.0
+"""Lease of the temporary snapshots. Those of a killed client keep old permissions for so long."""
 
 _OF_ONE_FILE: Final = (
     GenerationMismatch,
@@ -182,12 +182,23 @@ class StoredImports:
     async def _pinned(self) -> AsyncIterator[str]:
         op = temporary_snapshot(self._at, f"storing-{os.urandom(8).hex()}", self._path, LEASE_S)
         made = await send_snapshot(self._core, self._options, op)
+        renewing = asyncio.create_task(self._renew(op.name, shard_of(made.version)))
         try:
             yield op.name
         finally:
+            renewing.cancel()
             with suppress(NokvError):  # otherwise it expires
                 home = await self._core.shards.core(shard_of(made.version))
                 await home.propose(SnapshotDelete(op.name), (), self._options.deadline_s)
+
+    async def _renew(self, name: str, shard: int) -> None:
+        op = SnapshotRenew(name, round(LEASE_S * 1e9))
+        while True:
+            await asyncio.sleep(LEASE_S / 5)
+            with suppress(NokvError):  # the next attempt is in time too
+                await (await self._core.shards.core(shard)).propose(
+                    op, (), self._options.deadline_s
+                )
 
     async def _has_foreign(self, snapshot: str) -> bool:
         async def read(after: bytes) -> ForeignReply:
