@@ -73,6 +73,9 @@ class HistoryMachine(NamespaceMachine):
         at = At(*draw.one([one for one in inodes if kind(one)] or inodes).key)
         if kind is regular:
             self.act(Copy(at, *draw.place(), CopyMode.REPLACE, 0o644, version))
+        elif at.view in state.views and state.views[at.view].dead and draw.chance(2):
+            root = At(*state.root_of(at.view))
+            self.act(m.ChangeHistory(draw.often((root,), (at,)), m.HistoryChange.FORGET, version))
         else:
             self.act(m.HoldMoment(at, draw.often((version,), (0, -1, version + 1))))
 

@@ -7,11 +7,12 @@ from dataclasses import replace
 from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge
 from nokv.types import moments as m
 from nokv.types.results import Done
+from nokv.types.values import At
 from nokv_model.core import access
 from nokv_model.core.snapshot_access import forest_at
 from nokv_model.core.state import Moment, State
 from nokv_model.core.step import Step
-from nokv_model.core.tree import ROOT
+from nokv_model.core.tree import ROOT, Inode
 
 
 def set_history(step: Step, op: m.SetHistory) -> Done:
@@ -98,16 +99,19 @@ def trim(step: Step, op: m.TrimMoments) -> Done:
     return Done()
 
 
+def _resolve_at(step: Step, at: At, version: int) -> Inode:
+    if not 0 < version < 2**63:
+        raise InvalidArgument("no version")
+    known = version if version in step.state.moments else -1
+    forest = forest_at(step.state, step.cluster_ns, at.view, known)
+    return access.Resolver(forest, step.caller).resolve(at)
+
+
 def hold(step: Step, op: m.HoldMoment) -> Done:
     """Keep a moment from expiring."""
     access.check_at(op.at)
-    if not 0 < op.version < 2**63:
-        raise InvalidArgument("no version")
     state, holds = step.state, step.state.moment_holds
-    forest = forest_at(
-        state, step.cluster_ns, op.at.view, op.version if op.version in state.moments else -1
-    )
-    view = access.Resolver(forest, step.caller).resolve(op.at).view
+    view = _resolve_at(step, op.at, op.version).view
     held = {op.version, *(version for version, _ in holds.values() if version in state.moments)}
     own = [key for key in holds if key[0] == step.session_number]
     if (
@@ -126,13 +130,22 @@ def release(step: Step, op: m.ReleaseMoment) -> Done:
     return Done()
 
 
+def _removed_root(step: Step, op: m.ChangeHistory) -> Inode:
+    root, state = _resolve_at(step, op.root, op.version), step.state
+    newest = max(version for version, one in state.moments.items() if root.view in one.views)
+    if not state.views[root.view].dead or op.version != newest:
+        raise InvalidArgument("not the last moment of a dead view")
+    return root
+
+
 def change(step: Step, op: m.ChangeHistory) -> Done:
     """Take a view out of all moments, with its predecessors and the dead views in them."""
     access.check_at(op.root)
     if op.change not in list(m.HistoryChange):
         raise InvalidArgument("no such change")
-    state, root = step.state, step.resolver.parent(op.root)
-    is_placed = state.forest.shard and state.forest.parent(root) == ROOT
+    state = step.state
+    root = _removed_root(step, op) if op.version else step.resolver.parent(op.root)
+    is_placed = not op.version and state.forest.shard and state.forest.parent(root) == ROOT
     if root.key != state.root_of(root.view) and not (is_placed and access.is_root(step.caller)):
         raise InvalidArgument("not the root of a view")
     if not access.owns(step.caller, root):

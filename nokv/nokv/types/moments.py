@@ -94,6 +94,8 @@ class ChangeHistory(Strict, frozen=True, tag=216):
     root: At
     change: int
     """HistoryChange."""
+    version: int = 0
+    """For a removed view: its newest moment, at which `root` is resolved."""
 
 
 class ListMoments(Strict, frozen=True, tag=217):

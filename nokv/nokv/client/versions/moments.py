@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from msgspec.structs import replace
 
@@ -14,7 +14,14 @@ from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.paths import AnyPath
 from nokv.client.paths import at as address
-from nokv.errors import NotSupported, SessionExpired
+from nokv.errors import (
+    InvalidArgument,
+    NotPermitted,
+    NotSupported,
+    PermissionDenied,
+    SessionExpired,
+    VersionNotPinned,
+)
 from nokv.paging import Pages
 from nokv.types.formats import HISTORY_FORMAT
 from nokv.types.moments import (
@@ -123,6 +130,14 @@ async def change_history(core: Core, options: Options, path: AnyPath, how: Histo
     """End the history of a workspace, or switch it off or on."""
     await _need_format(core)
     await change(core, options, ChangeHistory(address(path), how))
+    if how == HistoryChange.ON:
+        return
+    rows = (await list_moments(core, options, address(path))).rows
+    for root in {At(one.attr.view, one.attr.inode) for one in rows if one.attr}:
+        # An earlier workspace at this path, such as the one that a restore has brought back.
+        with suppress(InvalidArgument, NotPermitted, PermissionDenied, VersionNotPinned):
+            for newest in (await list_moments(core, options, root)).rows[-1:]:
+                await change(core, options, ChangeHistory(root, how, newest.version))
 
 
 async def keeps_history(core: Core) -> bool:

@@ -116,7 +116,7 @@ def change_history(ctx: Context, op: ChangeHistory) -> Done:
     check_at(op.root)
     if op.change not in tuple(HistoryChange):
         raise InvalidArgument("change {}", op.change)
-    txn, view = ctx.txn, _own_view(ctx, op)
+    txn, view = ctx.txn, (_removed_view if op.version else _own_view)(ctx, op)
     record = view_of(txn, view)
     if op.change == HistoryChange.ON and record.has_history:
         return Done()
@@ -141,6 +141,18 @@ def _own_view(ctx: Context, op: ChangeHistory) -> int:
     if found.ino != view_of(ctx.txn, found.view).root and (ctx.caller.uid or not is_placed):
         hint = "name the workspace around it, or / for everything outside of workspaces"
         raise InvalidArgument("{} is not a workspace or clone", printable_at(op.root), hint=hint)
+    need_owner(found.inode, ctx.caller)
+    return found.view
+
+
+def _removed_view(ctx: Context, op: ChangeHistory) -> int:
+    """Return a dead view that the caller owned at its newest moment."""
+    if not 0 < op.version < 2**63:
+        raise InvalidArgument("version {}", op.version)
+    found = resolve(MomentSource(ctx.txn, ctx.caller, op.version), ctx.caller, 0, op.root)
+    record, newest = view_of(ctx.txn, found.view), ctx.txn.moments(found.view)[-1]
+    if not record.dead or (found.ino, op.version) != (record.root, newest):
+        raise InvalidArgument("this is not the last state of a removed workspace")
     need_owner(found.inode, ctx.caller)
     return found.view
 

@@ -32,6 +32,17 @@ async def recorded():
 
 
 @in_loop
+async def test_a_restored_workspace_forgets_its_removed_predecessor():
+    async with recorded() as (_, fs, at):
+        await fs.remove_tree("/home/t")
+        await fs.restore("/home/t", at)
+        await fs.workspaces.forget_history("/home/t/w")
+        with pytest.raises(VersionNotPinned):
+            await fs.at(at).read("/home/t/w/c")
+        assert await fs.at(at).read("/home/t/a") == b"one\n"
+
+
+@in_loop
 async def test_an_edit_between_two_removals_returns():
     async with recorded() as (running, fs, _):
         await fs.unlink("/home/t/a")
