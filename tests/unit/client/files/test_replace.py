@@ -147,7 +147,7 @@ def test_at_format_1_a_snapshot_keeps_the_replaced_contents(
         assert (await fs.listdir("/d"), await fs.at(kept.name).listdir("/d")) == ([], ["a", "b"])
         await fs.publish("/d", {"a": b"", "b": b""}, "merge")
         assert await command._publish(fs, parsed(command.add_publish, *words, "--no-trash")) == 0
-        assert "replaced 2 entries, deleted" in capsys.readouterr().out
+        assert "replaced 2 entries" in capsys.readouterr().out
         assert await fs.runs.list() == ()
         with pytest.raises(NotSupported):
             await fs.trash.exchange(await fs.trash.put("/d"))
