@@ -58,8 +58,8 @@ def record_moment(ctx: Context, _op: RecordMoment) -> Done:
         raise NotPermitted("this volume keeps no history", hint="nokv volume history on")
     before = (replace(one, until_ns=ctx.cluster_ns) for one in history.kept[-1:])
     kept = *history.kept[:-1], *before, StoredMoment(ctx.version, ctx.wall_ns, ctx.cluster_ns)
-    next_inode = ctx.counters.next_inode
-    txn.set_history(replace(history, kept=kept, next_inode=next_inode, is_outdated=False))
+    history = replace(history, next_inode=ctx.counters.next_inode, next_drop=ctx.counters.next_drop)
+    txn.set_history(replace(history, kept=kept, is_outdated=False))
     txn.begin()
     moments.end(ctx, moments.expired(txn, ctx.cluster_ns))
     return Done()

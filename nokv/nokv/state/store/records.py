@@ -296,6 +296,8 @@ class Moments(Strict, frozen=True):
     """No moment has inodes from this number on."""
     is_outdated: bool = False
     """Some view lacks the newest moment, so another one is due even if no file changes."""
+    next_drop: int = 0
+    """The counter at the newest moment. Contents also end without an event, as in a repack."""
 
 
 class Grave(Strict, frozen=True):

@@ -43,7 +43,7 @@ def is_due(txn: Txn, now_ns: int) -> bool:
     newest = history.kept[-1]
     if now_ns // history.minute_ns <= newest.cluster_ns // history.minute_ns:
         return False
-    if history.is_outdated:
+    if history.is_outdated or history.next_drop != txn.counters.next_drop:
         return True
     later = newest.version + 2
     events = txn.scan(Family.EVENT, keys.pack(later), b"\xff" * 9)

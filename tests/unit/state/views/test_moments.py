@@ -19,6 +19,7 @@ from nokv.types.moments import (
     ListRetained,
     SetHistory,
 )
+from nokv.types.trash import EmptyTrash, Trash
 
 GIB = 1 << 30
 DAY = 24 * 60
@@ -217,3 +218,13 @@ def longest_step(workspaces: int) -> int:
 @pytest.mark.long
 def test_no_step_grows_with_the_number_of_workspaces():
     assert longest_step(1000) < 1.3 * longest_step(300)
+
+
+@pytest.mark.parametrize(("parent", "name"), [("w", b"f"), ("", b"w")])
+def test_an_idle_shard_frees_what_ends_without_an_event(shard, parent, name):
+    trashed = shard.do(Trash(at(parent), name))
+    shard.minutes()
+    shard.do(EmptyTrash(((trashed.view, trashed.trash),)))
+    shard.minutes(2 * DAY, step=60)
+    shard.settle()
+    assert not shard.named()
