@@ -28,7 +28,7 @@ BUDGET_FILES_MIN: Final = 100_000
 
 ROWS_MAX: Final = 1024
 """`kept/` rows that one step reads."""
-VIEW_COST: Final = 16
+VIEW_COST: Final = 32
 """Looking at a view counts as this many rows."""
 
 _Sizes = dict[tuple[int, int], tuple[int, int]]

@@ -205,7 +205,7 @@ def longest_step(workspaces: int) -> int:
             shard.internal(op)
 
     shard.create("changed")
-    costs += [work(tick) for _ in range(workspaces // 10)]
+    costs += [work(tick) for _ in range(workspaces // 5)]
     assert len(shard.times(f"w{workspaces - 1}/f")) < len(shard.times(""))
     costs.append(work(lambda: shard.read(ListRetained())))
     costs.append(work(lambda: shard.internal(SetHistory(is_on=False))))

@@ -45,7 +45,7 @@ from nokv.types.values import ROOT_VIEW, FileType
 SCANNED_PER_RECORD = 16
 """Reading this many records for the index of flags counts as one record of a step."""
 
-RECORDS_PER_VIEW = 2
+RECORDS_PER_VIEW = 6
 """Looking at a view for an ended moment counts as this many records of a step."""
 
 _END = 2**64 - 1
