@@ -7,8 +7,20 @@ from nokv.client.cluster.options import Options
 from nokv.client.files.read import WINDOW_CHUNKS, fetch_map, read_at
 from nokv.errors import ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
+from nokv.types.merges import Node
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, StoredChunk
+
+
+def same_by_attributes(one: Attr | Node, other: Attr | Node) -> bool | None:
+    """Return whether two regular files have the same bytes; None if that needs a closer look."""
+    if one.size != other.size:
+        return False
+    if not one.size or (one.inode, one.generation) == (other.inode, other.generation):
+        return True
+    if one.sha256 and other.sha256:
+        return one.sha256 == other.sha256
+    return None
 
 
 async def has_same_bytes(
@@ -18,12 +30,8 @@ async def has_same_bytes(
 
     If `now` is closed, damaged or removed, it differs. The errors of `was` are raised.
     """
-    if was.size != now.size:
-        return False
-    if not was.size or (was.inode, was.generation) == (now.inode, now.generation):
-        return True
-    if was.sha256 and now.sha256:
-        return was.sha256 == now.sha256
+    if (known := same_by_attributes(was, now)) is not None:
+        return known
     left, right = [
         (
             await core.shards.core(shard_of(attr.view, attr.inode)),

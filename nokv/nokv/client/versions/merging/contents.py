@@ -11,6 +11,7 @@ from typing import Final
 
 from nokv.client.files.damage import KnownDamage
 from nokv.client.files.read import fetch_map, read_at
+from nokv.client.files.same_bytes import same_by_attributes
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.states import Item
 from nokv.errors import (
@@ -66,12 +67,8 @@ class Contents:
             return False
         if not stat.S_ISREG(a.mode):
             return (a.target, a.rdev) == (b.target, b.rdev)
-        if a.size != b.size:
-            return False
-        if not a.size or (a.inode, a.generation) == (b.inode, b.generation):
-            return True
-        if a.sha256 and b.sha256:
-            return a.sha256 == b.sha256
+        if (known := same_by_attributes(a, b)) is not None:
+            return known
         if a.imported and b.imported:  # an older object may be gone, so its bytes are not read
             return a.imported == b.imported
         key = frozenset({(a.inode, a.generation), (b.inode, b.generation)})
