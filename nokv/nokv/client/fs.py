@@ -1186,7 +1186,7 @@ class AsyncClient(ReadHandle):
 
         The handle looks the snapshot up at its first call. A time such as `@14:05` or `@20m`
         selects the newest state of [the history](../guides/get-files-back.md) up to then. Reads
-        raise VersionNotPinned if the history does not reach so far.
+        raise VersionNotPinned if the history does not reach that time.
         """
         return past_of(self._core, self._options, snapshot)
 
