@@ -190,12 +190,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--machines", type=int, default=1000)
     parser.add_argument("--caches", action=argparse.BooleanOptionalAction, default=True)
-    parser.add_argument("--handshake-ms", type=float, help="default: what a real node needs here")
+    parser.add_argument("--costs-us", type=int, nargs=2, metavar=("HANDSHAKE", "SOCKET"))
     given = parser.parse_args()
-    with LocalCluster.start(1, tls=True) as real:
-        costs = asyncio.run(measure_costs(real))
-    if given.handshake_ms:
-        costs = costs._replace(handshake_s=given.handshake_ms / 1000)
+    if given.costs_us:
+        costs = Costs(*(one / 1e6 for one in given.costs_us))
+    else:
+        with LocalCluster.start(1, tls=True) as real:
+            costs = asyncio.run(measure_costs(real))
     print(
         f"costs: handshake {costs.handshake_s * 1e6:.0f} µs, socket {costs.socket_s * 1e6:.0f} µs"
     )
