@@ -28,8 +28,10 @@ NAME_LEASE_NS: Final = int(NAME_LEASE_S * 1e9)
 LATE_NS: Final = int(NAME_LATE_S * 1e9)
 QUIET_NS: Final = int(QUIET_S * 1e9)
 
+USE_NS: Final = 50_000_000
 IDLE_NS: Final = 10_000_000_000
-"""After this time without a use, the mount stops polling, and so delays no writer."""
+"""Each use lets the mount poll for USE_NS longer, up to IDLE_NS ahead. So polls cost the leader
+about as much as the saved reads at worst, and an idle mount delays no writer."""
 
 MISSES_MIN: Final = 2
 """Reads about a directory after which the mount asks for it."""
@@ -83,7 +85,9 @@ class Delegations:
         self._was_recalled = False
         """Whether the next poll acknowledges a recall."""
         self._lease_until_ns = 0
-        self._used_ns = 0
+        self._busy_until_ns = 0
+        self._is_resumed = False
+        """Whether the last poll has ended a pause, so that reads may be waiting for its lease."""
         self._polls = 0
 
     def __len__(self) -> int:
@@ -115,7 +119,8 @@ class Delegations:
 
     def has_lease(self, now_ns: int) -> bool:
         """Note a use, and return whether memory may answer now."""
-        self._used_ns = now_ns
+        earned_ns = min(self._busy_until_ns + USE_NS, now_ns + IDLE_NS)
+        self._busy_until_ns = max(earned_ns, now_ns + NAME_LEASE_NS + LATE_NS)
         return now_ns < self._lease_until_ns
 
     def lease_name(self, directory: At, name: bytes, now_ns: int) -> bool:
@@ -192,7 +197,8 @@ class Delegations:
     def poll(self, now_ns: int, *, is_last: bool = False) -> PollRecalls:
         """Return the next poll. If the mount is idle, that is the last one, and the lease ends."""
         self._polls += 1
-        if is_last or now_ns > self._used_ns + IDLE_NS:
+        is_resumed, self._is_resumed = self._is_resumed, False
+        if is_last or (now_ns > self._busy_until_ns and not is_resumed):
             self._lease_until_ns = 0
             return PollRecalls(self.holder, self._polls, self.cursor, is_last=True)
         waits = self._lease_until_ns - now_ns > LEASE_NS // 2
@@ -203,7 +209,7 @@ class Delegations:
     def polled(self, reply: RecallsReply, sent_ns: int) -> list[At]:
         """Drop what was recalled, and renew the lease. Return the dropped directories."""
         named = reply.directories
-        self._was_recalled = named != ()
+        self._was_recalled, self._is_resumed = named != (), not self._lease_until_ns
         recalled = list(self._grants) if named is None else [At(*place) for place in named]
         dropped = [at for at in recalled if self.end(at)]
         self.cursor, self._lease_until_ns = reply.version, sent_ns + LEASE_NS

@@ -3,7 +3,7 @@
     python -m tests.simulation.whole.fleet --machines 1000
 
 Each machine has a mount and eight ranks, with a certificate and the bucket's keys. Their loaders
-need no node. Each mount looks for the checkpoints just often enough to keep polling for recalls.
+need no node. Each mount looks for the checkpoints every eight seconds.
 It exits with 1 if a call fails, a session ends, or the load causes an election.
 """
 

@@ -313,12 +313,15 @@ def test_a_holder_that_gets_no_answers_delays_a_writer_by_one_lease() -> None:
     assert world.waits_s[0] > LEASE_S
 
 
-def test_an_idle_mount_stops_using_its_memory_before_it_leaves() -> None:
-    delegations = Delegations(1, 5, lambda _: None)
-    assert not delegations.poll(IDLE_NS).is_last
-    delegations.polled(RecallsReply(1, ()), IDLE_NS)
-    assert delegations.poll(IDLE_NS + 1).is_last
-    assert not delegations.has_lease(IDLE_NS + 2)
+@pytest.mark.parametrize(("uses", "polls"), [(1, 2), (100, 11), (10_000, 21)])
+def test_an_idle_mount_stops_using_its_memory_before_it_leaves(uses: int, polls: int) -> None:
+    delegations, step_ns = Delegations(1, 5, lambda _: None), 500_000_000
+    assert not any(delegations.has_lease(0) for _ in range(uses))
+    for number in range(polls):
+        assert not delegations.poll(number * step_ns).is_last
+        delegations.polled(RecallsReply(1, ()), number * step_ns)
+    assert delegations.poll(polls * step_ns).is_last
+    assert not delegations.has_lease(polls * step_ns)
 
 
 def test_readers_cannot_starve_a_writer() -> None:
