@@ -21,6 +21,7 @@ handle:
 # mypy: implicit-reexport
 
 # Reads and commands.
+from nokv.client.versions.merging.merger import base_tree
 from nokv.client.cluster.calls import ask, change, query, query_version
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.cluster.calls import count_volume, with_placed
@@ -80,7 +81,7 @@ from nokv.client.versions.merging.results import GitRepository
 from nokv.client.versions.review.lines import Hunk, hunks, split_lines
 from nokv.client.versions.review.order import Ordered, in_review_order
 from nokv.client.versions.review.patch import Omitted, patch
-from nokv.client.versions.review.trees import Tree, is_directory
+from nokv.client.versions.trees import Tree, is_directory
 
 # Without `await`.
 from nokv.client.sync import Client, Connection, SyncReadHandle, run_with

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from nokv import errors
 from nokv.client import AsyncClient, LogEntry
-from nokv.client.inner import GitRepository, Ordered, Tree
+from nokv.client.inner import GitRepository, Ordered, Tree, base_tree
 from nokv.concurrency.tasks import in_parallel
 from nokv.console.cards import Cards, Side
 from nokv.console.changes import PAGE, arranged, page_of
@@ -221,7 +221,7 @@ async def _copy(fs: AsyncClient, name: str, owners: dict[str, str]) -> Subject:
         owners.get(run.owner, owner), run.created_ns, " … ".join(commands),
         Side(run.copy), target,
         partial(fs.runs.merge, name, target, git="branch"),
-        partial(Tree.of_base, fs, run.copy, target), partial(fs.runs.discard, name, target),
+        partial(base_tree, fs, run.copy, target), partial(fs.runs.discard, name, target),
         run.snapshot, status.state, status.exit_code, status.is_sandboxed, status.is_merged,
     )  # fmt: skip
 
@@ -234,7 +234,7 @@ async def _clone(fs: AsyncClient, path: str) -> Subject:
         "clone", path, url("/review", clone=path), made.token or user(made.uid), made.wall_ns,
         made.command, Side(path), made.source,
         partial(fs.merge, path, made.source, git="branch"),
-        partial(Tree.of_base, fs, path, made.source), partial(fs.workspaces.delete, path),
+        partial(base_tree, fs, path, made.source), partial(fs.workspaces.delete, path),
     )  # fmt: skip
     return subject._replace(is_merged=(await _history(fs, subject)).is_merged)
 

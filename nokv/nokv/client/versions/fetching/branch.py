@@ -11,12 +11,12 @@ from dulwich.objects import Commit
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.fetching.uncommitted import Uncommitted
-from nokv.client.versions.fetching.user_settings import UserSettings
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import resolve, tips_of
 from nokv.client.versions.git.history import History
 from nokv.client.versions.git.objects import COMMIT, Objects, Raw
 from nokv.client.versions.git.transfer import Transfer
+from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.commits import kept_name, local_tips, plain_name
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming, shown_commit

@@ -20,7 +20,7 @@ from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.reading import Reading
 from nokv.client.versions.merging.repositories.report import naming
 from nokv.client.versions.merging.repositories.writing import Writer
-from nokv.client.versions.review.trees import is_directory
+from nokv.client.versions.trees import is_directory
 from nokv.errors import InvalidArgument, NokvError, NotSupported, ResultTooLarge
 from nokv.types.values import At
 

@@ -10,11 +10,11 @@ from typing import Final
 from dulwich.objects import S_ISGITLINK, ObjectID, Tree
 
 from nokv.client.versions.fetching.stored_folder import StoredFolder
-from nokv.client.versions.fetching.user_settings import UserSettings
 from nokv.client.versions.git.folder import is_directory, is_file
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
 from nokv.client.versions.git.path_rules import PathRules, prefixes
 from nokv.client.versions.git.transfer import Transfer
+from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.types.merges import Node
 

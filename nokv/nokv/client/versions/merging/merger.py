@@ -23,7 +23,7 @@ from nokv.client.files.upload import uploading
 from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, components, decode_name, plain_path
 from nokv.client.paths import at as address
-from nokv.client.reads import Part
+from nokv.client.reads import Part, ReadHandle
 from nokv.client.versions import diff
 from nokv.client.versions.merging import expectations
 from nokv.client.versions.merging.contents import Contents
@@ -42,6 +42,7 @@ from nokv.client.versions.merging.steps import Steps
 from nokv.client.versions.merging.view_matching import SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
 from nokv.client.versions.stored_imports import StoredImports
+from nokv.client.versions.trees import Tree, parts_of
 from nokv.errors import (
     CopyTooLarge,
     DryRunPassed,
@@ -82,7 +83,6 @@ from nokv.types.merges import (
     Check,
     GetSides,
     Merged,
-    Region,
     SidesReply,
 )
 from nokv.types.reads import AttrReply, GetAttr
@@ -104,6 +104,9 @@ REPLACING_TRIES: Final = 3
 
 WORK_S: Final = 3600.0
 """Lease of the snapshots that a merge needs while it works."""
+
+GLANCE_S: Final = 60.0
+"""Lease of the snapshots with which only the base is found."""
 
 BATCH: Final = 1024
 """Steps in each command that prepares a replacement or new directories."""
@@ -198,13 +201,12 @@ async def discard(
             raise _unexpected(decode_name(clone.path)) from None
 
 
-async def find_base(
-    core: Core, options: Options, clone: Directory, origin: Directory, lease_s: float
-) -> Region:
-    """Return the top of the state with which a merge compares both sides. Raises as `merge`."""
+async def base_tree(fs: ReadHandle, clone: str, origin: str) -> Tree:
+    """Return the state with which a merge compares both sides. Raises as `merge`."""
     async with AsyncExitStack() as stack:
-        _, sides = await _Pinning(core, options, stack, lease_s).sides(clone, origin)
-    return sides.base[0]
+        pinning = _Pinning(*parts_of(fs), stack, GLANCE_S)
+        top = (await pinning.sides(Directory.of(clone), Directory.of(origin)))[1].base[0]
+    return Tree(fs, origin, At(top.view, top.inode), top.version)
 
 
 def _unexpected(what: str) -> PredicateFailed:

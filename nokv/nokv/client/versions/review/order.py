@@ -16,7 +16,7 @@ from nokv.client.paths import decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index
-from nokv.client.versions.review.trees import Tree, ancestors, is_directory
+from nokv.client.versions.trees import Tree, ancestors, is_directory
 from nokv.errors import (
     CrossesShard,
     GenerationMismatch,

@@ -11,7 +11,7 @@ from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.diff import ROWS_MAX, Difference
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.review.lines import hunks, split_lines
-from nokv.client.versions.review.trees import COMPARED_BYTES_MAX, Tree, ancestors, is_directory
+from nokv.client.versions.trees import COMPARED_BYTES_MAX, Tree, ancestors, is_directory
 from nokv.errors import Remedy, ResultTooLarge
 from nokv.types.diffs import Seen
 from nokv.types.display import is_visible, size

@@ -19,7 +19,6 @@ from nokv.client.paths import at as address
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.reads import Part, ReadHandle
 from nokv.client.versions.history_view import past_of
-from nokv.client.versions.merging.merger import Directory, find_base
 from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
     GenerationMismatch,
@@ -49,9 +48,6 @@ from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr, FileType, Ino
 COMPARED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Larger files are not compared by lines."""
 
-PIN_S: Final = 60.0
-"""Lease of the snapshots with which the base is found."""
-
 _ACLS: Final = {ACCESS_LIST: "ACL", DEFAULT_LIST: "Default ACL"}
 _TAGS: Final = {1: "user:", 2: "user:{}", 4: "group:", 8: "group:{}", 16: "mask:", 32: "other:"}
 
@@ -60,7 +56,7 @@ class Tree(Part):
     """A state of a directory. It reads files by inode, so renames do not matter."""
 
     def __init__(self, fs: ReadHandle, path: str, top: At, version: int = PRESENT) -> None:
-        core, options = _parts(fs)
+        core, options = parts_of(fs)
         super().__init__(core, options._replace(at_version=version))
         self.path, self._top, self._version = path, top, version
 
@@ -69,20 +65,14 @@ class Tree(Part):
         """Return a directory by its absolute path, or a snapshot by its name."""
         if side.startswith("/"):
             return cls(fs, side, address(side))
-        core, options = _parts(fs)
+        core, options = parts_of(fs)
         found = await Snapshots(core, options).get(side)
         return cls(fs, found.path_text, snapshot_address(core, found, ()), found.version)
 
     @classmethod
     async def of_time(cls, fs: ReadHandle, at: str, path: str) -> Tree:
         """Return a directory at a time of its history."""
-        return cls(fs, path, *await past_of(*_parts(fs), at).locate(path))
-
-    @classmethod
-    async def of_base(cls, fs: ReadHandle, clone: str, origin: str) -> Tree:
-        """Return the state with which a merge compares both sides. Raises as `fs.merge`."""
-        top = await find_base(*_parts(fs), Directory.of(clone), Directory.of(origin), PIN_S)
-        return cls(fs, origin, At(top.view, top.inode), top.version)
+        return cls(fs, path, *await past_of(*parts_of(fs), at).locate(path))
 
     async def find(self, where: str | int) -> Seen | None:
         """Return the entry at a relative path or, in a pinned state, with an inode number."""
@@ -159,7 +149,8 @@ def ancestors(path: str) -> list[str]:
     return [path[:at] for at, character in enumerate(path) if character == "/" and at]
 
 
-def _parts(fs: ReadHandle) -> tuple[Core, Options]:
+def parts_of(fs: ReadHandle) -> tuple[Core, Options]:
+    """Return what a handle reads with."""
     return fs._core, fs._options  # noqa: SLF001
 
 
