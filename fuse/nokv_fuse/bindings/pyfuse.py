@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from pyfuse3 import EntryAttributes, FileInfo, RequestContext, SetattrFields, StatvfsData
 
 from nokv import mounts
+from nokv.client.inner import st_ino
 from nokv.errors import NotFound, ReadOnly, Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import NAME_BYTES_MAX
@@ -33,7 +34,7 @@ from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.notifications import Notifications, look_up
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import Header, Opcode, blocks
-from nokv_fuse.metadata.nodes import Name, Node, st_ino
+from nokv_fuse.metadata.nodes import Name, Node
 from nokv_fuse.values import (
     FOPEN_DIRECT_IO,
     FOPEN_KEEP_CACHE,

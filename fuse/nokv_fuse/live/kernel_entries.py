@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.client.inner import st_ino
 from nokv.types.delegations import NAME_LEASE_S
 from nokv.types.values import Attr, FileType
 from nokv_fuse.files.contents import with_ctime
@@ -15,7 +16,7 @@ from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.metadata.cache import Cache, Found
 from nokv_fuse.metadata.lookup import leases_names
-from nokv_fuse.metadata.nodes import DIRECTORY, Node, Nodes, st_ino
+from nokv_fuse.metadata.nodes import DIRECTORY, Node, Nodes
 from nokv_fuse.values import FOREVER_S, Entry, stored_bytes
 
 _SYMLINK: Final = int(FileType.SYMLINK)

@@ -8,12 +8,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from nokv.client.inner import st_ino
 from nokv.errors import Stale
 from nokv.types.reads import UNCOUNTED, DirEntry
 from nokv.types.values import FileType
 from nokv_fuse.live.context import Context
 from nokv_fuse.metadata.listing import DOTS, PAGE, Listing
-from nokv_fuse.metadata.nodes import Node, st_ino
+from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE, Listed, Opened, Who
 
 ATTRIBUTES_MAX: Final = 10_000

@@ -12,14 +12,13 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-import xxhash
 from msgspec import Struct
 
-from nokv.client.inner import Components
+from nokv.client.inner import Components, st_ino
 from nokv.errors import CrossesView
 from nokv.types.limits import DEPTH_MAX, PATH_BYTES_MAX
 from nokv.types.shards import SHARD_BITS
-from nokv.types.values import ROOT_VIEW, At, Attr, FileType
+from nokv.types.values import At, Attr, FileType
 from nokv_fuse.values import ROOT_NODE, TREE_BITS, Ctimes, Holes
 
 Name = tuple[int, bytes]
@@ -42,22 +41,6 @@ larger one would wait for a shard that does not exist.
 
 DIRECTORY: Final = int(FileType.DIRECTORY)
 """A plain number, because comparing with an IntEnum is slow."""
-
-INO_BIT: Final = 1 << 62
-"""Set in every st_ino outside of the live view, whose inode numbers are much smaller."""
-
-
-def st_ino(view: int, inode: int, snapshot: int = 0) -> int:
-    """Return st_ino of an inode, the same on every machine.
-
-    A clone has its origin's inode numbers, and a snapshot those of the live tree. With equal
-    st_ino, `cp` would refuse to copy a file from there, and tar would store it as a hard link.
-    """
-    if view == ROOT_VIEW and not snapshot:
-        return inode
-    key = b"".join(number.to_bytes(8, "big") for number in (view, inode, snapshot))
-    return INO_BIT | xxhash.xxh3_64_intdigest(key) >> 2
-
 
 KNOWN_MAX: Final = 100_000
 """Inodes after which the mount makes the kernel forget the oldest ones, because each needs 600

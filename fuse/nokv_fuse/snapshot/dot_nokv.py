@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client import AsyncClient
-from nokv.client.inner import Options, Snapshots, components, join, stat_below
+from nokv.client.inner import INO_BIT, Options, Snapshots, components, join, st_ino, stat_below
 from nokv.errors import (
     InvalidArgument,
     NoAttribute,
@@ -35,7 +35,6 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Top
 from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.listing import PAGE
-from nokv_fuse.metadata.nodes import INO_BIT, st_ino
 from nokv_fuse.snapshot.history import HistoryFilesystem
 from nokv_fuse.snapshot.holds import Holds
 from nokv_fuse.snapshot.times import Place, Times, name_of, seconds_of

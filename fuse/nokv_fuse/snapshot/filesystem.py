@@ -14,7 +14,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from nokv.client import AsyncClient
-from nokv.client.inner import EAGER_CHUNKS, decode_name, join
+from nokv.client.inner import EAGER_CHUNKS, decode_name, join, st_ino
 from nokv.errors import NotFound, ReadOnly
 from nokv.objects.interface import Data
 from nokv.types.limits import CHUNK_BYTES
@@ -29,7 +29,7 @@ from nokv_fuse.live.mount_root import Top
 from nokv_fuse.live.readdir import ATTRIBUTES_MAX, dots
 from nokv_fuse.metadata.directory_cache import DirectoryCache
 from nokv_fuse.metadata.listing import DOTS, PAGE
-from nokv_fuse.metadata.nodes import UNRECORDED, Node, Touch, st_ino
+from nokv_fuse.metadata.nodes import UNRECORDED, Node, Touch
 from nokv_fuse.snapshot.files import SnapshotFiles
 from nokv_fuse.snapshot.metadata import SnapshotMetadata
 from nokv_fuse.values import (

@@ -8,12 +8,13 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
 
+from nokv.client.inner import st_ino
 from nokv.errors import NoAttribute, NotFound
 from nokv.types.reads import DirEntry, DirPage
 from nokv_fuse.live.readdir import dots
 from nokv_fuse.live.xattrs import is_stored
 from nokv_fuse.metadata.listing import Listing
-from nokv_fuse.metadata.nodes import Node, st_ino
+from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import ACL_BITS, CAPABILITY, ROOT_NODE, Entry, Listed, Opened, Who
 from nokv_fuse.writeback.context import OverlayContext
 from nokv_fuse.writeback.fallbacks import NeedsCluster, NotDelegated

@@ -6,10 +6,12 @@ import fnmatch
 import re
 from typing import Final, NamedTuple
 
+import xxhash
+
 from nokv.client.paths import decode_name
 from nokv.errors import CrossesShard, InvalidArgument, NameTooLong, PermissionDenied
 from nokv.types.reads import DirEntry
-from nokv.types.values import Attr, FileType
+from nokv.types.values import ROOT_VIEW, Attr, FileType
 
 SKIPPED: Final = (PermissionDenied, CrossesShard, NameTooLong)
 """Errors of a directory after which a walk can continue."""
@@ -122,3 +124,19 @@ def copied_mode(mode: int, owner: tuple[int, int], new_owner: tuple[int, int]) -
     Set-id bits would lend the rights of the new owner to a program that another user wrote.
     """
     return mode & (0o7777 if owner == new_owner else 0o1777)
+
+
+INO_BIT: Final = 1 << 62
+"""Set in every st_ino outside of the live view, whose inode numbers are much smaller."""
+
+
+def st_ino(view: int, inode: int, snapshot: int = 0) -> int:
+    """Return st_ino of an inode, the same on every machine.
+
+    A clone has its origin's inode numbers, and a snapshot those of the live tree. With equal
+    st_ino, `cp` would refuse to copy a file from there, and tar would store it as a hard link.
+    """
+    if view == ROOT_VIEW and not snapshot:
+        return inode
+    key = b"".join(number.to_bytes(8, "big") for number in (view, inode, snapshot))
+    return INO_BIT | xxhash.xxh3_64_intdigest(key) >> 2

@@ -38,6 +38,7 @@ from nokv.wire.codec import checked, expect
 from nokv.client import reserved
 from nokv.client.cluster.confine import inside
 from nokv.client.entries import SKIPPED, attr_of, entry_of, file_type, has_magic, is_same, matcher
+from nokv.client.entries import INO_BIT, st_ino
 from nokv.client.paths import AnyPath, Components, at, components, join, split
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.paths import plain_path, shown_path
@@ -69,6 +70,7 @@ from nokv.client.files.upload import BodyUpload, Carried, propose_uploads, uploa
 from nokv.client.fs import DIRECTORY_MODE, NOW
 from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
+from nokv.client.versions.checkouts.scan import check_checkout, has_changed_since
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus

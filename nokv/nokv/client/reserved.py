@@ -28,6 +28,9 @@ NAME: Final = b".nokv"
 RUN: Final = b"run"
 """The use of the directories that have private copies."""
 
+CHECKOUT: Final = b"checkout"
+"""The use of the directories that have a workspace for each local git checkout."""
+
 S3: Final = b"s3"
 """The use of the directories that have the multipart uploads of the S3 gateway."""
 
@@ -88,6 +91,20 @@ def copy_at(path: bytes) -> tuple[str, str] | None:
     pattern = rb"/\.nokv(?:/shard-\d+)?(?:/token-([0-9a-f]{12}))?/run-(\d{1,10})/([\w.-]+)"
     found = re.fullmatch(pattern, path)
     return None if found is None else ((found[1] or found[2]).decode(), found[3].decode())
+
+
+def checkout_at(path: str) -> str:
+    """Return the local path that a path in a checkout's workspace mirrors; otherwise nothing."""
+    found = re.fullmatch(rf"{ABOVE}/checkout-\d+/[0-9a-f]{{16}}/files(/.+)", path, re.DOTALL)
+    return found[1] if found else ""
+
+
+def refuse_checkout(path: str, name: str = "NAME") -> None:
+    """Raise NotSupported for a checkout's workspace, from where no work would reach the user."""
+    if checkout := checkout_at(path):
+        message = "NoKV never changes the working files of the local checkout {}"
+        hint = f"let git merge the work: nokv run --fetch {name}"
+        raise NotSupported(message, checkout, hint=hint)
 
 
 async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:

@@ -683,6 +683,7 @@ class SyncRuns(Facade[Runs]):
     """The caller's private copies of directories; see `AsyncClient.runs`."""
 
     start = _sync(Runs.start)
+    start_checkout = _sync(Runs.start_checkout)
     list = _sync(Runs.list)
     get = _sync(Runs.get)
     diff = _sync_iterator(Runs.diff)

@@ -15,6 +15,7 @@ from nokv.cli.connection import (
     warning_if_partial,
     with_client,
 )
+from nokv.cli.mount import run_checkout
 from nokv.cli.mount.mount import (
     add_cache_switches,
 )
@@ -45,12 +46,13 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         type=CHANGE.but(matches=False, follows=True, warns=False),
         metavar="PATH",
         help="the directory to copy, or with --fetch, --merge and --accept, the new path of the"
-        " original (default: the present one, in a mount)",
+        " original (default: the present one in a mount, or else the present git checkout)",
     )
     new.add_argument("--at", action=SnapshotName, metavar="SNAPSHOT", help="copy an earlier state")
     new.add_argument(
         "--name", default="", metavar="NAME", help="of the copy (default: the next number)"
     )
+    run_checkout.add_checkout(parser.add_argument_group("start in a git checkout on a local disk"))
     what = parser.add_argument_group("or act on existing copies").add_mutually_exclusive_group()
     add_flag(what, "--list", "list your copies")
     what.add_argument("--diff", metavar="NAME", help="show what was changed in a copy")
@@ -147,6 +149,9 @@ def _run(options: argparse.Namespace) -> int:
         if is_chosen:
             _refuse_command(options)
             _refuse_options(options, ("sandbox", *GRANTS), "needs a command to run")
+            _refuse_options(options, run_checkout.OPTIONS, "needs a command to run")
+            if not mount_paths.present_mount():
+                run_checkout.use_own_cluster(options)
             with suppress(UsageError):  # an earlier accept may have replaced the present directory
                 find(".")
             names = [
@@ -172,13 +177,15 @@ def _run(options: argparse.Namespace) -> int:
         options.command = [os.environ.get("SHELL", "/bin/sh")]
     if not options.command:
         raise UsageError("there is no command to run", hint="write it after --: nokv run -- make")
+    if options.here or options.original or options.resume:
+        _refuse_options(options, ("exclude", "max_size"), "is for a new copy of a local checkout")
     return begin(options)
 
 
 def _refuse_options(options: argparse.Namespace, names: tuple[str, ...], reason: str) -> None:
     for name in names:
         if getattr(options, name):
-            raise UsageError(f"--{name} {reason}", hint="leave it out")
+            raise UsageError(f"--{name.replace('_', '-')} {reason}", hint="leave it out")
 
 
 def _refuse_command(options: argparse.Namespace) -> None:

@@ -21,7 +21,7 @@ from nokv.cli.connection import (
     show_waiting,
 )
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.mount import run_sandbox
+from nokv.cli.mount import run_checkout, run_sandbox
 from nokv.cli.mount.mount import (
     WAIT_S,
     is_on,
@@ -102,29 +102,34 @@ def begin(options: argparse.Namespace) -> int:
     options.wants_write_back = is_on(WRITE_BACK_ENV) or options.write_back
     here: mount_paths.Place | None = options.here
     copies_here = not options.original and not options.resume
-    if copies_here:
-        if here is None:
-            message = "this is not in a mount of nokv"
-            hint = "name a directory: nokv run --from /repo --on /mnt -- COMMAND"
-            raise UsageError(message, hint=hint)
+    options.checkout = options.own_secret = ""
+    if here is None and not options.original:
+        options.checkout = run_checkout.present() if copies_here else ""
+        options.own_secret = run_checkout.use_own_cluster(options)
+    if here is not None and copies_here:
         options.original = here.path
     if here is not None and (copies_here or not options.on):
         options.cluster_id = here.cluster_id
     locate(options)
-    place = _place(options.on or "", here)
-    options.default_cache = default_cache_of(options, place.directory)
     show_waiting()
-    if options.resume and not options.sandbox:
-        options.sandbox = asyncio.run(_is_sandboxed(options))  # unlike uvloop, it leaves no thread
+    if options.resume:
+        asyncio.run(_read_resumed(options))  # unlike uvloop, it leaves no thread
+    if options.checkout:
+        run_checkout.prepare(options)
+    place = _place(options.on or options.checkout, here)
+    options.default_cache = default_cache_of(options, place.directory)
     run_sandbox.check_options(options)
-    if copies_here:
+    if here is not None and copies_here:
         _note_repository(Path(place.cwd), is_confined=options.sandbox)
     return uvloop.run(_work(_program(options, place), options, place))
 
 
-async def _is_sandboxed(options: argparse.Namespace) -> bool:
-    async with connect_to(options, options.timeout) as fs:
-        return (await fs.runs.status(options.resume)).is_sandboxed
+async def _read_resumed(options: argparse.Namespace) -> None:
+    """Set the options that an existing copy decides."""
+    uncached = argparse.Namespace(**vars(options) | {"cache_dir": "", "cache_size": None})
+    async with connect_to(uncached, options.timeout) as fs:
+        options.checkout = (await fs.runs.get(options.resume)).checkout
+        options.sandbox |= (await fs.runs.status(options.resume)).is_sandboxed
 
 
 def _program(options: argparse.Namespace, place: Place) -> Program:
@@ -141,7 +146,7 @@ def _program(options: argparse.Namespace, place: Place) -> Program:
 
 def _note_repository(copied: Path, *, is_confined: bool) -> None:
     """Print a note if git in the copy would use a repository outside it."""
-    top = next((one for one in (copied, *copied.parents) if os.path.lexists(one / ".git")), copied)
+    top = run_checkout.top_of(copied) or copied
     effect = "git cannot use it" if is_confined else "what git changes there cannot be discarded"
     if top != copied:
         text = f"{top / '.git'} is outside the copy, so {effect}"
@@ -244,11 +249,16 @@ async def _run_in_copy(
 ) -> tuple[Run, int, bool]:
     """Find or make the copy, and run the program. Return the copy and the result of `_serve`."""
     resumed = await fs.runs.get(options.resume) if options.resume else None
-    below = _below(place, resumed.path if resumed else options.original)
+    original = resumed.path if resumed else options.original
+    below = () if options.checkout else _below(place, original)
     command, sandboxed = options.command, program.is_confined
     sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else nullcontext()
-    run = resumed or await fs.runs.start(
-        options.original, options.name, at=options.at, command=command, sandboxed=sandboxed
+    run = resumed or await (
+        run_checkout.start(fs, options, sandboxed=sandboxed)
+        if options.checkout
+        else fs.runs.start(
+            original, options.name, at=options.at, command=command, sandboxed=sandboxed
+        )
     )
     # A look into a copy must not turn a failed command into a successful one.
     before = await fs.runs.status(run.name) if options.shell else None

@@ -45,6 +45,7 @@ async def list_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
             continue
         if options.json:
             fields = {"name": run.name, **output.named("path", run.path), "copy": run.copy}
+            fields |= output.named("checkout", run.checkout) if run.checkout else {}
             times = {"created_ns": run.created_ns, "left_s": run.left_s}
             rest = {"incomplete": is_incomplete, "owner": run.owner, **_status_fields(status)}
             output.line({**fields, **times, **rest})
@@ -52,7 +53,8 @@ async def list_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
         left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
         state = f"failed with {status.exit_code}" if status.exit_code else status.state
         marks = [state, "merged" * status.is_merged, "sandboxed" * status.is_sandboxed]
-        words = [run.name, output.shown(run.path), left, "incomplete" * is_incomplete, *marks]
+        original = output.shown(run.checkout or run.path)
+        words = [run.name, original, left, "incomplete" * is_incomplete, *marks]
         print("  ".join(filter(None, words)))
     return 0
 
@@ -90,7 +92,9 @@ def incomplete_text(name: str) -> str:
 
 async def fetch_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Fetch the copy of `--fetch`, and print the commands that use its branch."""
-    found = await fs.runs.fetch(options.fetch, options.original or None, force=options.force)
+    run = await fs.runs.get(options.fetch)
+    own = "" if "/" in run.name else run.checkout
+    found = await fs.runs.fetch(run.name, options.original or own or None, force=options.force)
     if options.json:
         fields = {"ref": found.ref, "commit": found.commit, "uncommitted": found.has_uncommitted}
         commits = [one._asdict() for one in found.commits]
@@ -228,11 +232,13 @@ async def say_next(
     fs: AsyncClient, name: str, options: argparse.Namespace, *, force: bool = False, moved: str = ""
 ) -> None:
     """Print the commands that decide about a copy. `moved` is the new path of the original."""
-    is_sandboxed = False
+    is_sandboxed, checkout = False, ""
     with suppress(NotFound):  # another command has just removed it
         is_sandboxed = (await fs.runs.status(name)).is_sandboxed
+        checkout = (await fs.runs.get(name)).checkout
     is_git = await _is_repository(fs, name, moved)
-    for verb in (*["fetch"] * is_git, "merge", *["accept"] * (not is_sandboxed)):
+    verbs = (*["fetch"] * is_git, "merge", *["accept"] * (not is_sandboxed))
+    for verb in ("fetch",) if checkout else verbs:
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         say(f"{verb}: {output.command(options.printed, 'run', *words)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")

@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from itertools import chain
 from typing import Final, Literal, NamedTuple
@@ -180,18 +180,25 @@ async def publish_files(
         message = "two of the files have the same path"
         raise InvalidArgument(message, hint="give each file its own path")
     session = await core.session(options.deadline_s)
-    stored = [
-        Bundle(core, session, one, options.deadline_s)
-        for one in await small_file_packs.arrange(core, files)
-    ]
-    try:
-        await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
+    async with stored_bundles(core, session, files, options.deadline_s) as stored:
         ops = _file_ops(At(), stored, mode, core.config.umask)
         op, uploads = Atomic(tuple(ops)), _uploads(stored)
         result = await propose_uploads(core, session, op, uploads, (), options.deadline_s)
         values = iter(_values(result, op, At()))
         infos = {file.path: info for one in stored for file, info in one.infos(values)}
         return [infos[file.path] for file in files]
+
+
+@asynccontextmanager
+async def stored_bundles(
+    core: Core, session: Session, files: Sequence[PlannedFile], deadline_s: float
+) -> AsyncIterator[list[Bundle]]:
+    """Upload files for one command. The end of the block releases what it has not published."""
+    groups = await small_file_packs.arrange(core, files)
+    stored = [Bundle(core, session, one, deadline_s) for one in groups]
+    try:
+        await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
+        yield stored
     finally:
         await _release(stored)
 

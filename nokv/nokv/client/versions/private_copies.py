@@ -13,12 +13,13 @@ import shlex
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from msgspec import structs
 
 from nokv.client import reserved
-from nokv.client.arguments import Globs, Words, checked_methods
+from nokv.client.arguments import Globs, Names, Words, checked_methods
 from nokv.client.cluster.calls import find_snapshot
 from nokv.client.cluster.confine import inside
 from nokv.client.entries import file_type
@@ -36,6 +37,8 @@ from nokv.client.paths import (
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
 from nokv.client.tokens import Tokens
+from nokv.client.versions.checkouts.scan import BYTES_MAX, Scanner
+from nokv.client.versions.checkouts.start import Adjust, uploaded
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.fetching.result import Fetched
@@ -119,6 +122,11 @@ class Run(NamedTuple):
         """The uid of the user who made it, or the label of the token."""
         return self.snapshot.split("-")[1]
 
+    @property
+    def checkout(self) -> str:
+        """The local path after `start_checkout`, whose workspace is `path`; otherwise empty."""
+        return reserved.checkout_at(self.path)
+
 
 class RunStatus(NamedTuple):
     """The state of the commands in a private copy."""
@@ -144,6 +152,15 @@ class Work:
 
     exit_code: int | None = None
     """Set it before the block of `fs.runs.working` ends."""
+
+
+class _Origin(NamedTuple):
+    """The directory that a new copy is cloned from."""
+
+    path: Components
+    shard: int
+    at: str | None = None
+    adjust: Adjust | None = None
 
 
 @checked_methods
@@ -189,53 +206,95 @@ class Runs(Part):
             if self._core.caller.token:
                 hint = "its owner can confine a command without a token: nokv run --sandbox"
             raise NotPermitted("{} belongs to uid {}", shown_path(path), attr.uid, hint=hint)
+        shard = await self._shard_at(At(path=original))
+        await self._need_formats(shard, sandboxed=sandboxed)
+        return await self._start(_Origin(original, shard, at), name, command, sandboxed=sandboxed)
+
+    async def start_checkout(
+        self,
+        local: str | os.PathLike[str],
+        name: str = "",
+        *,
+        exclude: Names = (),
+        max_bytes: int | None = None,
+        command: Words = (),
+        sandboxed: bool = False,
+    ) -> Run:
+        """Copy a git checkout of this machine, with its ignored files such as `.env`.
+
+        Only the changes since the last call are uploaded. The work returns by `fetch`, never by
+        `merge` or `accept`.
+
+        Args:
+            local: the top of the checkout.
+            name, command, sandboxed: as in `start`.
+            exclude: untracked files and folders to leave out, relative to `local`.
+            max_bytes: the limit of its size; None: 5 GiB.
+
+        Raises:
+            AlreadyExists: the caller has a copy of this name.
+            NotPermitted: the checkout contains the home, or belongs to another user.
+            NotSupported: a fetch would fail, as in a linked worktree or a partial clone.
+            ResultTooLarge: the checkout is too large.
+            SourceChanged: git keeps changing the repository.
+        """
+        await self._need_formats(0, sandboxed=sandboxed)
+        if name:
+            _check_name(name)
+            if await self._has_snapshot(name):
+                raise _taken(name)
+        paths = [exclude] if isinstance(exclude, str) else exclude
+        scanner = Scanner(local, paths, BYTES_MAX if max_bytes is None else max_bytes)
+        async with uploaded(self._core, self._options, scanner) as (path, adjust):
+            origin = _Origin(path, 0, adjust=adjust)
+            return await self._start(origin, name, command, sandboxed=sandboxed)
+
+    async def _need_formats(self, shard: int, *, sandboxed: bool) -> None:
         if not await self._core.speaks(RUNS_FORMAT):
             message = "this cluster is too old for private copies"
             raise NotSupported(message, hint="upgrade all nodes")
-        shard = await self._shard_at(At(path=original))
         if sandboxed and not await self._records_work(shard):
             raise _too_old_for_sandboxes()
-        directory = await reserved.prepare(self._core, USE, shard)
-        chosen = name or await self._free(directory, shard)
-        source, line = join(original), _line(command)
-        while not await self._copy(source, directory, shard, chosen, at, line, sandboxed=sandboxed):
+
+    async def _start(self, origin: _Origin, name: str, command: Words, *, sandboxed: bool) -> Run:
+        directory = await reserved.prepare(self._core, USE, origin.shard)
+        chosen = name or await self._free(directory, origin.shard)
+        while not await self._copy(origin, directory, chosen, _line(command), sandboxed=sandboxed):
             if name:
-                message = f"you have a copy named {name}"
-                hint = f"choose another name, or discard it: nokv run --discard {name}"
-                raise AlreadyExists(message, hint=hint)
+                raise _taken(name)
             chosen = str(int(chosen) + 1)
         return await self.get(chosen)
 
     async def _copy(
-        self,
-        original: bytes,
-        directory: At,
-        shard: int,
-        name: str,
-        at: str | None,
-        command: bytes,
-        *,
-        sandboxed: bool,
+        self, origin: _Origin, directory: At, name: str, command: bytes, *, sandboxed: bool
     ) -> bool:
         """Make a copy with its snapshot. Return False if the name is in use."""
         core, options, last = self._core, self._options, name.encode()
+        original, there = join(origin.path), reserved.own(core, USE, last, shard=origin.shard)
         async with claiming(core, options, self._snapshot(name)) as is_taken:
             if is_taken or (not core.router.sharded and await self._has_snapshot(name)):
                 return False
             try:
-                await clone_to(
+                made = await clone_to(
                     core,
                     options,
                     original,
                     directory,
                     last,
-                    at,
+                    origin.at,
                     command=command,
                     sandboxed=sandboxed,
                 )
             except AlreadyExists:
                 return False
-            there, lease = reserved.own(core, USE, last, shard=shard), lease_ns(LEASE_S, hold=False)
+            if origin.adjust:
+                try:
+                    await origin.adjust(there.path, made.view)
+                except BaseException:
+                    with suppress(NokvError):  # otherwise it expires
+                        await self._do(RemoveTree(directory, last))
+                    raise
+            lease = lease_ns(LEASE_S, hold=False)
             await self._do(SnapshotCreate(there, self._snapshot(name), original, lease))
         return True
 
@@ -497,6 +556,7 @@ class Runs(Part):
             QuotaExceeded: the copy is too large for the original's place.
         """
         run, keep_ns = await self.get(name), lease_ns(keep_s, hold=False)
+        reserved.refuse_checkout(run.path, run.name)
         async with self._idle(run):
             target = run.path if path is None else path
             try:
@@ -616,6 +676,7 @@ class Runs(Part):
             LockHeld: a command works in the copy, unless this is a dry run.
         """
         run = await self.get(name)
+        reserved.refuse_checkout(run.path, run.name)
         wishes = Wishes(
             dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
             expect=expect, git=git, chown=chown,
@@ -639,7 +700,8 @@ class Runs(Part):
 
         Args:
             name: the copy.
-            path: the original, if it was renamed.
+            path: the original, if it was renamed. For the copy of a checkout it is a local path,
+                which is needed if the copy belongs to a token or to another user.
             force: fetch the copy even if it `is_incomplete`.
 
         Raises:
@@ -653,16 +715,23 @@ class Runs(Part):
         if not force and await self.is_incomplete(name):
             hint = f"check it, then: nokv run --fetch {run.name} --force"
             raise NotPermitted(f"copy {run.name} is incomplete", hint=hint)
-        mark, original = f"{run.snapshot}-{os.urandom(4).hex()}", run.path if path is None else path
+        checkout = _checkout_of(run, path) if run.checkout else None
+        mark = f"{run.snapshot}-{os.urandom(4).hex()}"
+        original = run.path if path is None or checkout else path
+        pins = [
+            (_address(run), f"{mark}-new"),
+            *[(address(original), f"{mark}-0")] * (not checkout),
+        ]
         states: list[SnapshotReply | SnapshotMade] = [await snapshots.get(run.snapshot)]
         async with AsyncExitStack() as stack:
-            for at, pin in (_address(run), f"{mark}-new"), (address(original), f"{mark}-0"):
+            for at, pin in pins:
                 states.append(await self._pin(at, pin, original))
                 stack.push_async_callback(snapshots.delete, pin)
             home = await self._core.shards.core(shard_of(states[0].version))
             found = await Fetch(home, self._options, run.name).run(
                 [(At(one.view, one.inode), one.version) for one in states],
                 Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
+                checkout,
             )
         with suppress(NokvError):
             await self.renew(name)
@@ -717,6 +786,22 @@ def _address(run: Run) -> At:
     """Return the address of a copy, which works for confined clients too."""
     path = components(run.copy)
     return At(path=path, follow=False, top=len(path) - 1)
+
+
+def _checkout_of(run: Run, path: AnyPath | None) -> Path:
+    """Return the local checkout that gets a fetch. Another owner must not choose it."""
+    hint = f"name the checkout: nokv run --fetch {run.name} --from PATH"
+    if path is None and run.owner != str(os.geteuid()):
+        raise NotPermitted(f"copy {run.name} was not made by this local user", hint=hint)
+    top = Path(os.fsdecode(run.checkout if path is None else path))
+    if not (top / ".git").is_dir():
+        raise NotFound("this machine has no git checkout at {}", str(top), hint=hint)
+    return top
+
+
+def _taken(name: str) -> AlreadyExists:
+    hint = f"choose another name, or discard it: nokv run --discard {name}"
+    return AlreadyExists(f"you have a copy named {name}", hint=hint)
 
 
 def _line(command: Words) -> bytes:

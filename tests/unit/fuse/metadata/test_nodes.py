@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 
+from nokv.client.inner import st_ino
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.values import Attr, Caller
 from nokv_fuse.kernel.callers import KEEP_NS, NOBODY, Callers, groups, squashed
-from nokv_fuse.metadata.nodes import Node, Nodes, st_ino
+from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import ROOT_NODE, Who
 
 

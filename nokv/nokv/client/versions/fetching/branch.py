@@ -9,7 +9,7 @@ from itertools import islice
 from dulwich.objects import Commit
 
 from nokv.client.versions.fetching.result import Fetched
-from nokv.client.versions.fetching.stored_folder import StoredFolder
+from nokv.client.versions.fetching.stored_folder import Trees
 from nokv.client.versions.fetching.uncommitted import Uncommitted
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import resolve, tips_of
@@ -33,9 +33,7 @@ class Branch:
         changed: the paths at and below which the first two may differ.
     """
 
-    def __init__(
-        self, name: str, trees: list[StoredFolder], sides: Sides, changed: set[bytes]
-    ) -> None:
+    def __init__(self, name: str, trees: Trees, sides: Sides, changed: set[bytes]) -> None:
         self._sides, self._label = sides, plain_name(name.encode())
         _, source, target = sides
         theirs, ours = (Objects(one.folder, target.form) for one in (source, target))

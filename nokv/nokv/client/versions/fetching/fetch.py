@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import AsyncIterable, Sequence
+from collections.abc import AsyncIterable, Iterable, Sequence
 from pathlib import Path
 
 from nokv.client.cluster.core import Core
@@ -11,11 +11,13 @@ from nokv.client.cluster.options import Options
 from nokv.client.paths import encode_name
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.branch import Branch
+from nokv.client.versions.fetching.local_folder import LocalFolder
+from nokv.client.versions.fetching.local_writer import LocalWriter
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import Checkout
-from nokv.client.versions.merging.repositories.commits import blocks_of, new_large_files
+from nokv.client.versions.merging.repositories.commits import new_large_files, object_files
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.reading import Reading
 from nokv.client.versions.merging.repositories.report import naming
@@ -23,6 +25,8 @@ from nokv.client.versions.merging.repositories.writing import Writer
 from nokv.client.versions.trees import is_directory
 from nokv.errors import InvalidArgument, NokvError, NotSupported, ResultTooLarge
 from nokv.types.values import At
+
+_Files = Iterable[tuple[bytes, bytes | Path]]
 
 
 class Fetch:
@@ -33,19 +37,26 @@ class Fetch:
         self._reading = Reading()
 
     async def run(
-        self, states: Sequence[tuple[At, int]], changes: AsyncIterable[Difference]
+        self,
+        states: Sequence[tuple[At, int]],
+        changes: AsyncIterable[Difference],
+        checkout: Path | None,
     ) -> Fetched:
-        """Take the top and the version of the copy's beginning, the copy and the original."""
+        """Take the top and the version of the copy's beginning, the copy and the original.
+
+        A local `checkout` takes the place of the last one.
+        """
         changed: set[bytes] = set()
         async for one in changes:
             if one.kind != "M" or not is_directory(one.after):
                 changed.update(map(encode_name, filter(None, (one.path, one.old_path))))
-        trees = [
+        base, copy, *rest = [
             StoredFolder(self._reading, self._core, self._options._replace(at_version=version), top)
             for top, version in states
         ]
+        original = LocalFolder(checkout) if checkout else rest[0]
         try:
-            return await self._reading.run(lambda: self._fetch(trees, changed))
+            return await self._reading.run(lambda: self._fetch(base, copy, original, changed))
         except ValueError as error:
             raise self._refusal(str(error), InvalidArgument) from None
         except ResultTooLarge as error:
@@ -55,44 +66,50 @@ class Fetch:
         hint = f"get its files as a patch: nokv run --diff {self._name} --patch"
         return kind("copy {} cannot be fetched: {}", self._name, reason, hint=hint)
 
-    def _fetch(self, trees: list[StoredFolder], changed: set[bytes]) -> Fetched:
-        folders = [one.below(b".git") for one in trees]
-        sides = Sides(*map(Checkout, folders))
+    def _fetch(
+        self,
+        base: StoredFolder,
+        copy: StoredFolder,
+        original: StoredFolder | LocalFolder,
+        changed: set[bytes],
+    ) -> Fetched:
+        git = original.below(b".git")
+        sides = Sides(Checkout(base.below(b".git")), Checkout(copy.below(b".git")), Checkout(git))
         for label, one in ("the original", sides.target), ("it", sides.source):
             if not one.is_repository:
                 raise self._refusal(f"{label} has no git repository in a directory .git")
         if reason := sides.unsupported(is_trusted=False):
             raise self._refusal(reason)
-        branch = Branch(self._name, trees, sides, changed)
+        branch = Branch(self._name, (base, copy, original), sides, changed)
         found, own = branch.report(), [one[5:] for one in changed if one.startswith(b".git/")]
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
-            self._write(branch, folders[1], folders[2], large, Path(scratch, "file"))
+            files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))
+            if isinstance(git, LocalFolder):
+                _write_locally(branch, files, LocalWriter(git.top))
+            else:
+                self._write(branch, files, git)
         stores = (one.removeprefix(b"modules/") for one in own if one.startswith(b"modules/"))
         modules = {one.partition(b"/objects/")[0] for one in stores if b"/objects/" in one}
         behind = naming("the commits of submodules remain in the copy", modules)
         return found._replace(warnings=(*found.warnings, *behind))
 
-    def _write(
-        self,
-        branch: Branch,
-        source: StoredFolder,
-        git: StoredFolder,
-        large: list[bytes],
-        file: Path,
-    ) -> None:
+    def _write(self, branch: Branch, files: _Files, git: StoredFolder) -> None:
         """Write the objects before the refs, and keep the previous tip before it is replaced."""
         nodes, wait = git.find([b"objects", branch.ref]), self._reading.wait
         writer = Writer(self._core, self._options, nodes[b"objects"], {b"": git.addresses[b""]})
-        for path in large:
-            with file.open("wb") as copy:
-                copy.writelines(blocks_of(source, path))
-            wait(writer.add(path, file))
-        if branch.transfer.ids:
-            name, index = branch.transfer.write_pack(file)
-            wait(writer.add(name + b".pack", file))
-            wait(writer.add(name + b".idx", index))
+        for path, contents in files:
+            wait(writer.add(path, contents))
         for name, value in branch.kept.items():
             wait(writer.add(name, value + b"\n"))
         if branch.tip != branch.old:
             wait(writer.replace(branch.ref, branch.tip + b"\n", nodes.get(branch.ref)))
+
+
+def _write_locally(branch: Branch, files: _Files, writer: LocalWriter) -> None:
+    for path, contents in files:
+        writer.add(path, contents)
+    for name, value in branch.kept.items():
+        writer.set_ref(name, value, b"")
+    if branch.tip != branch.old:
+        writer.set_ref(branch.ref, branch.tip, branch.old)

@@ -11,8 +11,7 @@ from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.read import read_at
-from nokv.client.paths import decode_name
-from nokv.client.versions.git.folder import is_directory, is_file
+from nokv.client.versions.git.folder import Folder, is_directory, is_file, read_whole
 from nokv.client.versions.merging.loading import PARALLEL
 from nokv.client.versions.merging.repositories.reading import CACHE_BYTES, Reading
 from nokv.concurrency.tasks import in_parallel
@@ -23,6 +22,9 @@ from nokv.types.reads import BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Attr
 
 ENTRIES_MAX: Final = 1_000_000
+
+Trees = tuple["StoredFolder", "StoredFolder", Folder]
+"""The copy when it began, the copy now, and the original."""
 
 
 class StoredFolder:
@@ -77,7 +79,7 @@ class StoredFolder:
                 for one in page.entries:
                     assert one.attr is not None, "a listing with attributes has them"
                     child = path + b"/" * bool(path) + one.name
-                    found[child] = _node(one.attr)
+                    found[child] = node_of(one.attr)
                     self.addresses[child] = At(one.attr.view, one.attr.inode, follow=False)
         self._listings[path] = found
 
@@ -97,9 +99,7 @@ class StoredFolder:
 
     def read(self, path: bytes, limit: int) -> bytes:
         """See `Folder`."""
-        if any(is_file(node) and node.size > limit for node in self.find([path]).values()):
-            raise ResultTooLarge("{} has over {} bytes", decode_name(path), limit)
-        return self.read_many([path], limit).get(path, b"")
+        return read_whole(self, path, limit)
 
     def read_range(self, path: bytes, offset: int, length: int) -> bytes:
         """See `Folder`."""
@@ -111,7 +111,8 @@ class StoredFolder:
         return self._reading.wait(query(self._core, self._options, request, BytesReply)).data
 
 
-def _node(attr: Attr) -> Node:
+def node_of(attr: Attr) -> Node:
+    """Return attributes in the form that a `Folder` has."""
     return Node(
         attr.inode, (), attr.mode, attr.uid, attr.gid, attr.flags, (b"", b""), (), attr.size,
         attr.generation, b"", b"", attr.rdev, attr.mtime_ns, attr.children, 0,

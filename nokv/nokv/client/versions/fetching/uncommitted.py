@@ -9,7 +9,7 @@ from typing import Final
 
 from dulwich.objects import S_ISGITLINK, ObjectID, Tree
 
-from nokv.client.versions.fetching.stored_folder import StoredFolder
+from nokv.client.versions.fetching.stored_folder import StoredFolder, Trees
 from nokv.client.versions.git.folder import is_directory, is_file
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
 from nokv.client.versions.git.path_rules import PathRules, prefixes
@@ -37,7 +37,7 @@ class Uncommitted:
 
     def __init__(
         self,
-        trees: list[StoredFolder],
+        trees: Trees,
         sides: Sides,
         settings: UserSettings,
         transfer: Transfer,

@@ -6,6 +6,8 @@ import stat
 from collections.abc import Iterable
 from typing import Protocol
 
+from nokv.client.paths import decode_name
+from nokv.errors import ResultTooLarge
 from nokv.types.merges import Node
 
 
@@ -26,6 +28,13 @@ class Folder(Protocol):
 
     def read_range(self, path: bytes, offset: int, length: int) -> bytes:
         """Return a part of a regular file."""
+
+
+def read_whole(folder: Folder, path: bytes, limit: int) -> bytes:
+    """Implement `Folder.read` with the other methods."""
+    if any(is_file(node) and node.size > limit for node in folder.find([path]).values()):
+        raise ResultTooLarge("{} has over {} bytes", decode_name(path), limit)
+    return folder.read_many([path], limit).get(path, b"")
 
 
 def is_file(node: Node | None) -> bool:

@@ -5,6 +5,7 @@ A merge reads up to three of them. Unlike dulwich, this parser skips the times o
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 INDEX_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -37,10 +38,22 @@ def parse_index(data: bytes, id_bytes: int) -> Index:
     """Return the contents of an index; `id_bytes` is 20, or 32 for SHA-256. Raises ValueError."""
     if not data:
         return Index()
+    entries, at = [], 12
+    for path, start, name, at in entry_offsets(data, id_bytes):  # noqa: B007 - the last one counts
+        flags, mode = start + 40 + id_bytes, data[start + 24 : start + 28]
+        entries.append((path, data[start + 40 : flags], mode, data[flags:name]))
+    while at < len(data) - id_bytes and data[at : at + 4] != b"link":
+        at += 8 + int.from_bytes(data[at + 4 : at + 8])
+    shared = data[at + 8 : at + 8 + id_bytes] if at < len(data) - id_bytes else b""
+    return Index(frozenset(entries), f"sharedindex.{shared.hex()}" if any(shared) else "")
+
+
+def entry_offsets(data: bytes, id_bytes: int) -> Iterator[tuple[bytes, int, int, int]]:
+    """Yield each entry's path, and the offsets of its start, name and end. Raises ValueError."""
     version, count = int.from_bytes(data[4:8]), int.from_bytes(data[8:12])
     if data[:4] != b"DIRC" or version not in (2, 3, _PREFIXED_VERSION):
         raise ValueError("the index has an unknown format")
-    entries, at, path, room = [], 12, b"", INDEX_BYTES_MAX
+    at, path, room = 12, b"", INDEX_BYTES_MAX
     try:
         for _ in range(count):
             flags = at + 40 + id_bytes
@@ -52,14 +65,10 @@ def parse_index(data: bytes, id_bytes: int) -> Index:
             else:
                 end = data.index(0, name)
                 path, after = data[name:end], at + ((end - at + 8) & ~7)
-            entries.append((path, data[at + 40 : flags], data[at + 24 : at + 28], data[flags:name]))
+            yield path, at, name, after
             at = after
     except IndexError:
         raise ValueError("the index is truncated") from None
-    while at < len(data) - id_bytes and data[at : at + 4] != b"link":
-        at += 8 + int.from_bytes(data[at + 4 : at + 8])
-    shared = data[at + 8 : at + 8 + id_bytes] if at < len(data) - id_bytes else b""
-    return Index(frozenset(entries), f"sharedindex.{shared.hex()}" if any(shared) else "")
 
 
 def _prefixed_path(data: bytes, at: int, previous: bytes) -> tuple[bytes, int]:

@@ -160,6 +160,7 @@ async def merge(
         raise NotSupported(message, hint="upgrade all nodes")
     options = options._replace(consistency=Consistency.LINEARIZABLE)
     policy.check_mode(wishes.git)
+    reserved.refuse_checkout(decode_name(target.path))
     if wishes.expect is not None:
         expectations.check(wishes.expect)
     for count in itertools.count(1):

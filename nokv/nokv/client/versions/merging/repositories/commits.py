@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Final
 
 from dulwich.objects import Commit
@@ -115,6 +116,23 @@ def blocks_of(folder: Folder, path: bytes) -> Iterator[bytes]:
     """Yield the contents of a file."""
     for offset in range(0, folder.find([path])[path].size, BLOCK_BYTES):
         yield folder.read_range(path, offset, BLOCK_BYTES)
+
+
+def object_files(
+    source: Folder, large: list[bytes], transfer: Transfer, scratch: Path
+) -> Iterator[tuple[bytes, bytes | Path]]:
+    """Yield the path in `.git` and the contents of each new file, in a safe order for writing.
+
+    Each one overwrites the local file `scratch`.
+    """
+    for path in large:
+        with scratch.open("wb") as copy:
+            copy.writelines(blocks_of(source, path))
+        yield path, scratch
+    if transfer.ids:
+        name, index = transfer.write_pack(scratch)
+        yield name + b".pack", scratch
+        yield name + b".idx", index
 
 
 def local_tips(tips: _Tips) -> _Tips:

@@ -22,7 +22,7 @@ from nokv.client.versions.merging.file_conflicts import attributes_of
 from nokv.client.versions.merging.identity import MergeFile
 from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.planning import MergedTree
-from nokv.client.versions.merging.repositories.commits import Commits, blocks_of
+from nokv.client.versions.merging.repositories.commits import Commits, object_files
 from nokv.client.versions.merging.repositories.places import Places
 from nokv.client.versions.merging.repositories.policy import (
     BRANCH,
@@ -201,16 +201,12 @@ class GitMerge:
         git, like = known[b""], known[b"objects"].node
         directories = {path: one.at for path, one in known.items() if one.is_directory}
         writer = Writer(self._states.loader.core, options, like, directories)
-        for path in commits.large_files:
-            with file.open("wb") as copy:
-                copy.writelines(blocks_of(commits.sides.source.folder, path))
-            wait(writer.add(path, file))
-        if commits.transfer.ids:
-            name, index = commits.transfer.write_pack(file)
-            wait(writer.add(name + b".pack", file))
-            wait(writer.add(name + b".idx", index))
-            self.packs.append(Exists(replace(git.at, path=(*(name + b".idx").split(b"/"),))))
-            if changed := known.get(b"objects/pack"):
-                self.checks = [one for one in self.checks if one.inode != changed.node.inode]
+        source = commits.sides.source.folder
+        for path, contents in object_files(source, commits.large_files, commits.transfer, file):
+            wait(writer.add(path, contents))
+            if path.endswith(b".idx"):
+                self.packs.append(Exists(replace(git.at, path=(*path.split(b"/"),))))
+        if commits.transfer.ids and (changed := known.get(b"objects/pack")):
+            self.checks = [one for one in self.checks if one.inode != changed.node.inode]
         for name, value in commits.missing_refs().items():
             wait(writer.add(name, value + b"\n"))

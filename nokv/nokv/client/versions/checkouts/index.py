@@ -1,0 +1,67 @@
+"""Use the index of a checkout: to protect tracked files, and to keep git from reading them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from nokv.client.entries import st_ino
+from nokv.client.versions.checkouts.scan import MTIME, Scanner
+from nokv.client.versions.checkouts.update import Manifest
+from nokv.client.versions.git.index import entry_offsets
+from nokv.errors import InvalidArgument
+from nokv.types.values import Caller
+
+INDEX: Final = b".git/index"
+
+_STATUS: Final = struct.Struct(">10I")
+"""Begins an entry: ctime and mtime in two parts each, device, inode, mode, uid, gid and size."""
+_LOW: Final = 0xFFFFFFFF
+_SECOND: Final = 10**9
+
+
+def hash_name(top: Path) -> str:
+    """Return the hash function of a checkout. The parser of dulwich would load too slowly."""
+    config = (top / ".git/config").read_bytes()
+    return "sha256" if re.search(rb"(?im)^\s*objectformat\s*=\s*sha256", config) else "sha1"
+
+
+def check_excluded(scanner: Scanner) -> None:
+    """Refuse to leave out a tracked file, because `git commit -a` in the copy would delete it."""
+    prefixes, tracked = tuple(one + b"/" for one in scanner.excluded), []
+    git = scanner.top / ".git"
+    for file in (git / "index", *git.glob("sharedindex.*")) if prefixes else ():
+        with suppress(FileNotFoundError, ValueError):
+            rows = entry_offsets(file.read_bytes(), hashlib.new(hash_name(scanner.top)).digest_size)
+            tracked += [path for path, *_ in rows if (path + b"/").startswith(prefixes)]
+    if tracked:
+        message = "cannot exclude {}: git tracks it, and would see it as deleted"
+        hint = "exclude only the untracked paths beside it"
+        raise InvalidArgument(message, os.fsdecode(tracked[0]), hint=hint)
+
+
+def index_for_copy(data: bytes, form: str, stored: Manifest, view: int, owner: Caller) -> bytes:
+    """Give each entry that is clean in the checkout the status that a mount shows in the copy.
+
+    The others keep their local inode, so git compares their contents. Raises ValueError.
+    """
+    digest, written_ns = hashlib.new(form), stored[INDEX].stamp[MTIME]
+    made = bytearray(data[: -digest.digest_size])
+    for path, at, _, _ in entry_offsets(data, digest.digest_size):
+        if (one := stored.get(path)) is None or not one.inode:
+            continue
+        c_s, c_ns, m_s, m_ns, device, inode, mode, _, _, size = _STATUS.unpack_from(data, at)
+        _, local_size, mtime_ns, ctime_ns, local_inode = one.stamp
+        seen = c_s * _SECOND + c_ns, m_s * _SECOND + m_ns, inode, size
+        is_racy = ctime_ns >= written_ns
+        if seen == (ctime_ns, mtime_ns, local_inode & _LOW, local_size & _LOW) and not is_racy:
+            (c_s, c_ns), inode = divmod(one.ctime_ns, _SECOND), st_ino(view, one.inode) & _LOW
+            status = c_s, c_ns, m_s, m_ns, device, inode, mode, owner.uid, owner.gid, size
+            _STATUS.pack_into(made, at, *status)
+    digest.update(made)
+    return bytes(made) + digest.digest()
