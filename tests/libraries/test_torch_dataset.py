@@ -162,3 +162,77 @@ def test_the_objects_of_a_process_share_a_client(top, nokv_cluster, monkeypatch)
     assert parent != child
     monkeypatch.setenv("NOKV_TOKEN", nokv_cluster.folder.token)
     assert len(sessions()) == 2
+
+
+class Upper(Dataset):
+    def __getitem__(self, index):
+        return self._read(index).upper()
+
+    def _read(self, index):
+        return super().__getitem__(index)
+
+
+class Batched(Dataset):
+    def __getitems__(self, indices):
+        return [f"{one}b" for one in super().__getitems__(indices)]
+
+
+class Both(Upper, Batched):
+    pass
+
+
+class Clips(Dataset):
+    def __getitem__(self, index):
+        return "".join(self.__getitems__([index, index]))
+
+
+@pytest.mark.usefixtures("fs")
+@pytest.mark.parametrize(
+    ("kind", "item"), [(Upper, "C"), (Batched, "cb"), (Both, "CB"), (Clips, "cc")]
+)
+def test_a_loader_gets_the_items_of_a_subclass(top, kind, item):
+    data = kind(top, pattern="cat/*", transform=lambda one: one.path[0])
+    assert next(iter(DataLoader(Subset(data, [0, 1]), 2))) == [data[0], data[1]] == [item] * 2
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    "select", [lambda data: data.paths.pop(0), lambda data: setattr(data, "paths", data.paths[1:])]
+)
+def test_a_load_keeps_the_selected_files_or_refuses(fs, top, select):
+    def resume(added, use):
+        fs.write_text(f"{top}/{added}", "")
+        use(data := Dataset(top, pattern="*.jpg"))
+        run.load({"data": data})
+        return [one.path for one in data]
+
+    (run := Checkpoints(f"{top}-run")).save({"data": Dataset(top, pattern="*.jpg")}, 1)
+    assert resume("README", select) == [*FILES][1:]
+    assert resume("README", len) == resume("new.jpg", id) == [*FILES]
+    with pytest.raises(InvalidArgument):
+        resume("new.jpg", select)
+    for use in len, lambda data: data.paths:
+        with pytest.warns(UserWarning, match=top):
+            assert resume("new.jpg", use) == [*FILES]
+
+
+def test_ranks_that_agree_late_keep_the_selected_files(fs, top):
+    def make(rank):
+        fs.write_text(f"{top}/rank-{rank}", "")
+        made.append(data := Dataset(top, pattern="*.jpg"))
+        data.paths = data.paths[:3]
+
+    made = []
+    assert on_ranks(2, lambda _: len(made[0]), before=make) == [3, 3]
+
+
+@pytest.mark.filterwarnings("error")
+def test_missing_files_give_a_warning(fs, top):
+    fs.symlink("../dog", f"{top}/cat/linked")
+    fs.snapshots.create(top, name := top[1:])
+    url = f"nokv:///.nokv/snapshots/{name}/cat"
+    with pytest.warns(UserWarning, match="linked"):
+        assert len(Dataset(url, pattern="*.jpg")) == 5
+    assert Dataset(url, follow_links=True)[-1] == ("linked/4.jpg", FILES["dog/4.jpg"])
+    with pytest.warns(UserWarning, match="png"):
+        assert not Dataset(top, pattern="dog/*.{jpg,png}")

@@ -265,3 +265,40 @@ def test_an_error_that_cannot_be_pickled_raises_on_all_ranks(top):
             Checkpoints(top).save({"it": Local("its text") if rank else 0}, 1)
 
     passes(2, work)
+
+
+@pytest.mark.parametrize(
+    ("is_split", "factor", "max_drift", "is_saved"),
+    [
+        (True, 1.005, None, True),
+        (True, 1.02, None, False),
+        (True, 1.02, 0.05, True),
+        (True, 1.005, 0, False),
+        (True, float("nan"), float("inf"), False),
+        (False, 1.005, None, False),
+    ],
+)
+def test_copies_may_drift_beside_split_layers(top, is_split, factor, max_drift, is_saved):
+    def work(rank):
+        model, run = net(0, 200), Checkpoints(top, max_drift=max_drift)
+        sharded(model[0] if is_split else (other := net(1)))
+        state = {"model": model, "optimizer": torch.optim.AdamW(model[1].parameters())}
+        state["other"] = None if is_split else other
+        train(model, state["optimizer"])
+        right = shown(model[1]), shown(state["optimizer"])
+        for one in model[1].parameters():
+            one.detach().mul_(factor**rank)
+            state["optimizer"].state[one]["exp_avg"].mul_(factor**rank)
+        if not is_saved:
+            with pytest.raises(InvalidArgument):
+                run.save(state, 1)
+            assert not run.steps()
+            return
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            run.save(state, 1)
+            run.async_save(state, 2).result()
+        assert sum("max_drift" in str(one.message) for one in caught) == (not rank)
+        run.load(state)
+        assert (shown(model[1]), shown(state["optimizer"])) == right
+
+    passes(2, work)

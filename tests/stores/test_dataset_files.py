@@ -21,7 +21,7 @@ from nokv.client.datasets import dataset_files, local_manifests, manifest
 from nokv.client.datasets.dataset_files import DatasetFiles
 from nokv.client.sync import run_with
 from nokv.client.training import leases
-from nokv.errors import Overloaded, PermissionDenied, SnapshotGone, TokenRefused
+from nokv.errors import Overloaded, PermissionDenied, SnapshotGone, TokenRefused, VersionNotPinned
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.testing.request_counts import counting
 from nokv.types.values import Caller
@@ -78,9 +78,9 @@ class Job:
 
 @pytest.fixture
 def job(cluster, tmp_path, monkeypatch):
-    def counted(*arguments, build=manifest.build):
+    def counted(*arguments, build=manifest.build, **options):
         made.walks += 1
-        return build(*arguments)
+        return build(*arguments, **options)
 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(manifest, "build", counted)
@@ -332,3 +332,36 @@ def test_a_manifest_does_not_change_a_dataset_of_the_root(job):
     name = run_with(job.admin, take)
     job.rank()
     assert run_with(job.admin, take) == name
+
+
+def test_linked_folders_are_reported_or_followed(job):
+    def opened(fs, **how):
+        return DatasetFiles(fs, fs.snapshots.get(job.name), f"{job.top}/a", "*.jpg", **how)
+
+    job.admin.publish(job.top, {"a/0.jpg": b"0", "b/1.jpg": b"1"}, "merge")
+    for link, target in {"a/b": "../b", "b/loop": "../a", "a/broken": "nowhere"}.items():
+        job.admin.symlink(target, f"{job.top}/{link}")
+    job.snapshot_again()
+    assert opened(job.admin).facts.left_out == (b"b", b"broken")
+    assert opened(job.admin, follow_links=True).names() == ["0.jpg", "b/1.jpg"]
+    job.admin.snapshots.delete(job.name)
+    job.admin.snapshots.create(f"{job.top}/a", job.name)
+    narrow = job.connect(token=job.admin.tokens.create(job.name, read=job.top, user=1000).secret)
+    assert opened(narrow).names() == ["0.jpg"]
+    with pytest.raises(VersionNotPinned, match="/a/b"):
+        opened(narrow, follow_links=True)
+
+
+@long
+@pytest.mark.parametrize("has_token", [False, True])
+def test_a_read_outlasts_the_deadlines_of_its_client(job, monkeypatch, has_token):
+    config = nokv.ClientConfig(deadline_s=2, store_deadline_s=2)
+    rank, gave_up = job.rank(token=job.token() * has_token, config=config), threading.Event()
+    monkeypatch.setattr(dataset_files, "TRUST_S", 1000 * has_token)
+    monkeypatch.setattr(dataset_files.log, "warning", lambda *_: gave_up.set())
+    job.cluster.kill(node := job.cluster.nodes[0])
+    with ThreadPoolExecutor() as pool:
+        reading = pool.submit(rank.read, [0])
+        assert gave_up.wait(60)
+        job.cluster.start_node(node)
+        assert reading.result() == ITEMS[:1]

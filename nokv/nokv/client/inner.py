@@ -29,6 +29,7 @@ from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import after_recall
 from nokv.client.cluster.options import Options
+from nokv.client.readonly import SNAPSHOTS, MountedSnapshot, choose_snapshot, find_past, snapshot_in
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.token_renewal import continue_token, token_left_s
 from nokv.client.connect import Connecting, find_cluster
@@ -98,4 +99,4 @@ from nokv.client.pieces.write import SHARED_BYTES_MIN, earlier_ranks, write_piec
 from nokv.client.sync import own_client
 from nokv.client.training import leases
 from nokv.client.training.checkpoints import check_retention, step_path
-from nokv.client.datasets.dataset_files import DatasetFiles
+from nokv.client.datasets.dataset_files import OUTAGE_S, DatasetFiles

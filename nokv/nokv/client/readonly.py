@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final, Self
@@ -25,10 +26,13 @@ from nokv.client.paths import (
     without_dots,
 )
 from nokv.client.reads import ReadHandle
-from nokv.errors import NokvError, NotFound, ReadOnly, SnapshotGone
+from nokv.errors import InvalidArgument, NokvError, NotFound, ReadOnly, SnapshotGone
 from nokv.types.reads import PRESENT
 from nokv.types.values import At, FileType
 from nokv.types.views import SnapshotReply
+
+SNAPSHOTS: Final = "/.nokv/snapshots"
+_IN_SNAPSHOT: Final = re.compile(r"/+\.nokv/+snapshots/+([^/]+)")
 
 CHANGES: Final = (
     "append",
@@ -225,6 +229,41 @@ class SnapshotView(ReadOnlyHandle):
                 hint = f"the snapshot is of {shown_path(found.path)}"
                 raise NotFound("{} is not in snapshot {!r}", shown_path(path), self.name, hint=hint)
         return snapshot_address(self._core, found, parts[len(base) :], follow=follow)
+
+
+class MountedSnapshot(SnapshotView):
+    """A handle that shows a snapshot's directory at `/.nokv/snapshots/NAME`, as a mount does."""
+
+    def _take(self, found: SnapshotReply) -> SnapshotReply:
+        super()._take(found)
+        self._base = components(f"{SNAPSHOTS}/{found.name}")
+        return found
+
+    async def top(self) -> str:
+        """Return the path of the snapshot's directory."""
+        return f"{SNAPSHOTS}/{self.name}"
+
+
+def snapshot_in(path: str) -> str | None:
+    """Return the name in a path `/.nokv/snapshots/NAME/...`; None for any other path."""
+    found = _IN_SNAPSHOT.match(path)
+    return found[1] if found else None
+
+
+async def find_past(core: Core, path: str, at: str | None) -> tuple[str, str | None]:
+    """Turn a path that may name a snapshot into the usual pair of a path and a snapshot."""
+    if (name := choose_snapshot(path, at)) and (found := _IN_SNAPSHOT.match(path)):
+        top = await SnapshotView(core, core.options._replace(snapshot=name)).top()
+        path = top.rstrip("/") + path[found.end() :] or "/"
+    return path, name
+
+
+def choose_snapshot(path: str, at: str | None) -> str | None:
+    """Return the snapshot that a path or an option names. Raises InvalidArgument if they differ."""
+    name = snapshot_in(path)
+    if name and at and name != at:
+        raise InvalidArgument("{} is not in snapshot {!r}", path, at, hint="name only one snapshot")
+    return name or at
 
 
 def view_of(core: Core, options: Options, snapshot: SnapshotReply) -> SnapshotView:

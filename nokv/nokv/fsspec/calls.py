@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from fsspec.exceptions import FSTimeoutError
 
+from nokv.client import SnapshotView
 from nokv.errors import SnapshotGone
 
 if TYPE_CHECKING:
-    from nokv.client import SnapshotView
     from nokv.client.inner import Connection
 
 C = TypeVar("C", bound=type)
@@ -28,9 +28,8 @@ class Hosted(Protocol):
 
     @property
     def owner(self) -> Connection: ...  # noqa: D102
-    @property
-    def reader(self) -> object: ...  # noqa: D102
-    def following_name(self) -> AbstractContextManager[None]: ...  # noqa: D102
+    def readers_of(self, paths: Any) -> Iterable[object]: ...  # noqa: D102
+    def following_name(self, paths: Any) -> AbstractContextManager[None]: ...  # noqa: D102
 
 
 class _Call:
@@ -61,22 +60,26 @@ class _Call:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+_PATHS: Final = frozenset({"path", "path1", "rpath"})
+"""The names of a first parameter with paths in the namespace."""
+
 _CALL: Final = ContextVar[_Call | None]("call", default=None)
 
 _IS_INNER: Final = ContextVar("is_inner", default=False)
 """Whether a method was called by another one."""
 
 
-async def check_name(fs: Hosted) -> None:
-    """Raise SnapshotGone if `at` no longer names the snapshot that a filesystem has read.
+async def check_names(fs: Hosted, paths: object) -> None:
+    """Raise SnapshotGone if the snapshot of a path is not the one that a filesystem has read.
 
     Reads would not fail as long as a clone or a rolled-back directory keeps its state.
     """
-    if fs.at is not None and not fs.at.startswith("@"):
-        known, now = cast("SnapshotView", fs.reader), fs.owner.client().at(fs.at)
-        if (await known.info()).version != (await now.info()).version:
-            message = f"snapshot {fs.at!r} was deleted and created again"
-            raise SnapshotGone(message)
+    for known in fs.readers_of(paths):
+        if isinstance(known, SnapshotView) and not known.name.startswith("@"):
+            now = fs.owner.client().at(known.name)
+            if (await known.info()).version != (await now.info()).version:
+                message = f"snapshot {known.name!r} was deleted and created again"
+                raise SnapshotGone(message)
 
 
 def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -125,16 +128,21 @@ def hosted(cls: C) -> C:
     """Class decorator: run the coroutine methods in the client's event loop, from any other."""
 
     def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+        first = list(inspect.signature(method).parameters)[1]
+
         @functools.wraps(method)
         async def run(self: Hosted, *args: object, **kwargs: object) -> object:
             refuse_sdk_options(self, kwargs)
             call = _CALL.get()
-            with self.following_name(), call.joined() if call else nullcontext():
-                return await self.owner.host(lambda: checked(self, *args, **kwargs))
+            paths = (args[0] if args else kwargs.get(first, ())) if first in _PATHS else ()
+            with self.following_name(paths), call.joined() if call else nullcontext():
+                return await self.owner.host(lambda: checked(self, paths, *args, **kwargs))
 
-        async def checked(self: Hosted, *args: object, **kwargs: object) -> object:
+        async def checked(
+            self: Hosted, paths: object, /, *args: object, **kwargs: object
+        ) -> object:
             if not _IS_INNER.get():
-                await check_name(self)
+                await check_names(self, paths)
             token = _IS_INNER.set(True)
             try:
                 return await method(self, *args, **kwargs)

@@ -38,23 +38,28 @@ from fsspec.utils import is_exception
 from nokv.client import AsyncClient, ClientConfig, Entry, SnapshotView, TlsFiles, connect
 from nokv.client.inner import (
     SEGMENT_BYTES,
+    SNAPSHOTS,
     Connection,
+    MountedSnapshot,
     Options,
     ReaderFile,
     ReadHandle,
     TextWriterFile,
     check_fits_memory,
+    choose_snapshot,
     clone_anywhere,
     components,
     decode_name,
     file_type,
     find_cluster,
+    find_past,
     has_magic,
     is_clonable,
     is_same,
     move,
     must_remain,
     open_file,
+    snapshot_in,
 )
 from nokv.errors import (
     AlreadyExists,
@@ -72,7 +77,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import blocking, check_name, hosted, refuse_sdk_options
+from nokv.fsspec.calls import blocking, check_names, hosted, refuse_sdk_options
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.tokens import key_of, present_token, restricts
@@ -92,6 +97,9 @@ TYPES = {FileType.DIRECTORY: "directory", FileType.REGULAR: "file"}
 OMITTED = (NotFound, NotADirectory, PermissionDenied)
 """Errors of a directory that a walk leaves out. After others, its result would be wrong."""
 
+
+VIEWS_MAX: Final = 4096
+"""Snapshots whose versions a filesystem remembers."""
 
 LEFT_OUT: Final = "is a link to a directory, whose files are left out"
 
@@ -153,6 +161,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     `nokv:///path` and `nokv://path` are the same path. The methods work in any thread, event loop
     and process, also in one that was forked after the filesystem was created.
+    `nokv:///.nokv/snapshots/NAME` is the directory of a snapshot.
 
     Args:
         cluster: addresses `host:port` of nodes, separated by commas. None: those in NOKV_CLUSTER,
@@ -217,7 +226,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         self.holding: Writer | None = None
         """Holds back the writes of the open transaction."""
         self._is_guest = False
-        self._snapshot: tuple[AsyncClient | None, SnapshotView | None] = None, None
+        self._views: dict[tuple[str, bool], tuple[AsyncClient, SnapshotView]] = {}
+        """By the snapshot's name, and whether a path has named it."""
         addresses, cluster_id = find_cluster(cluster, cluster_id)
         config = ClientConfig(deadline_s=deadline_s)
         files = None if tls is None else TlsFiles(*tls)
@@ -277,27 +287,52 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     @property
     def reader(self) -> ReadHandle:
         """The client, or its handle of the snapshot `at`."""
-        client = self.owner.client()
-        if self.at is None:
+        return self.reader_of("/")
+
+    def reader_of(self, path: str) -> ReadHandle:
+        """Return the client, or its handle of the snapshot that the path or `at` names."""
+        client, name = self.owner.client(), choose_snapshot(path, self.at)
+        if name is None:
             return client
-        seen, snapshot = self._snapshot
-        if snapshot is None or seen is not client:
-            snapshot = client.at(self.at)
-            self._snapshot = client, snapshot
-        return snapshot
+        key = name, (is_in_path := bool(snapshot_in(path)))
+        seen, view = self._views.get(key, (None, None))
+        if view is None or seen is not client:
+            if is_in_path:
+                view = MountedSnapshot(client.core, client.core.options._replace(snapshot=name))
+            else:
+                view = client.at(name)
+            if len(self._views) >= VIEWS_MAX:
+                self._views.clear()
+            self._views[key] = client, view
+        return view
+
+    def readers_of(self, paths: Any) -> dict[ReadHandle, list[str]]:
+        """Group one path or several by `reader_of`."""
+        found: dict[ReadHandle, list[str]] = {}
+        for path in self._strip_all(paths):
+            found.setdefault(self.reader_of(path), []).append(path)
+        return found
 
     @contextlib.contextmanager
-    def following_name(self) -> Iterator[None]:
-        """After the snapshot `at` has ended, let the next call look its name up again.
+    def following_name(self, paths: Any = "/") -> Iterator[None]:
+        """After the snapshot of a path has ended, let the next call look its name up again.
 
         fsspec reuses this object for the same options, as long as the process lives.
         """
         try:
             yield
         except SnapshotGone as error:
-            self._snapshot = None, None
+            for name in map(snapshot_in, self._strip_all(paths)):
+                self._views.pop((name or self.at or "", bool(name)), None)
             error.hint = "if another snapshot has its name now, try again to read that one"
             raise
+
+    def _live(self, path: str) -> str:
+        """Return the path of a change. Raises ReadOnly if it names a snapshot."""
+        path = self._strip_protocol(path)
+        if path == SNAPSHOTS or snapshot_in(path):
+            raise ReadOnly("{} is in a snapshot", path)
+        return path
 
     @property
     def writer(self) -> Writer:
@@ -361,28 +396,36 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             raise InvalidArgument(message, hint=hint)
         return "/" + super()._strip_protocol(path).lstrip("/")
 
+    def _strip_all(self, paths: Any) -> list[str]:
+        is_many = isinstance(paths, list | tuple | set)
+        return [self._strip_protocol(one) for one in (paths if is_many else [paths])]
+
     # ------------------------------------------------------------ attributes and listings
 
     async def _info(self, path: str, **kwargs: object) -> Info:
         del kwargs
         path = self._strip_protocol(path)
-        return info_of(path, await self.reader.stat(path))
+        return info_of(path, await self.reader_of(path).stat(path))
 
     async def _exists(self, path: str, **kwargs: object) -> bool:
         del kwargs
-        return await self.reader.exists(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        return await self.reader_of(path).exists(path)
 
     async def _lexists(self, path: str, **kwargs: object) -> bool:
         del kwargs
-        return await self._exists(path) or await self.reader.is_symlink(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        return await self._exists(path) or await self.reader_of(path).is_symlink(path)
 
     lexists = blocking(_lexists)
 
     async def _isdir(self, path: str) -> bool:
-        return await self.reader.is_dir(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        return await self.reader_of(path).is_dir(path)
 
     async def _isfile(self, path: str) -> bool:
-        return await self.reader.is_file(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        return await self.reader_of(path).is_file(path)
 
     async def _ls(
         self,
@@ -392,8 +435,10 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> list[Info] | list[str]:
         del kwargs
         path = self._strip_protocol(path)
+        if path == SNAPSHOTS:
+            raise NotSupported("a URL must name one snapshot", hint=f"write {SNAPSHOTS}/NAME")
         try:
-            entries = [entry async for entry in self.reader.scandir(path, attrs=detail)]
+            entries = [entry async for entry in self.reader_of(path).scandir(path, attrs=detail)]
         except NotADirectory:
             info = await self._info(path)
             return [info] if detail else [path]
@@ -416,7 +461,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         A link to a directory remains a link, because a walk that followed it might never end.
         """
         try:
-            attr = await self.reader.stat(link.path)
+            attr = await self.reader_of(link.path).stat(link.path)
         except (NotFound, NotADirectory, TooManyLinks, PermissionDenied):
             return link.path, None
         return link.path, None if file_type(attr) == FileType.DIRECTORY else attr
@@ -436,7 +481,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, **kwargs: object
     ) -> dict[str, Info] | list[str]:
         """Find files, also from above the directory of a snapshot. Warn of links that it skips."""
-        path, detail, reader = self._strip_protocol(path), kwargs.pop("detail", False), self.reader
+        path, detail = self._strip_protocol(path), kwargs.pop("detail", False)
+        reader = self.reader_of(path)
         top = await reader.top() if isinstance(reader, SnapshotView) else path
         levels = len(components(top)) - len(components(path))
         if levels > 0 and top.startswith(f"{path.rstrip('/')}/"):
@@ -471,8 +517,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             offset = start or 0
             length = None if end is None else max(0, end - offset)
             with contextlib.suppress(ResultTooLarge):
-                return await self.reader.read(path, offset, length)
-        async with self.reader.open(path) as file:
+                return await self.reader_of(path).read(path, offset, length)
+        async with self.reader_of(path).open(path) as file:
             first, last, _ = slice(start, end).indices(file.size)
             check_fits_memory(path, last - first)
             steps = range(first, last, READ_BYTES_MAX)
@@ -491,8 +537,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             found = await super()._cat(path, recursive, on_error, batch_size, **kwargs)
             return cast("bytes", found)
         contents: dict[str, bytes | Exception] = {}
-        reading = cast("AsyncGenerator[Any]", self.reader.read_many(paths, return_errors=True))
-        async with contextlib.aclosing(reading) as files:
+        async with contextlib.aclosing(self._read_many(paths)) as files:
             async for name, result in files:
                 data = result
                 if isinstance(data, ResultTooLarge):
@@ -507,6 +552,13 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 elif on_error == "return":
                     contents[name] = data
         return contents
+
+    async def _read_many(self, paths: list[str]) -> AsyncGenerator[tuple[str, Any], None]:
+        for reader, some in self.readers_of(paths).items():
+            reading = cast("AsyncGenerator[Any]", reader.read_many(some, return_errors=True))
+            async with contextlib.aclosing(reading) as files:
+                async for file in files:
+                    yield file
 
     async def _get(
         self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
@@ -526,15 +578,15 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         del kwargs
         rpath = self._strip_protocol(rpath)
         if not isinstance(lpath, (str, os.PathLike)):
-            async with self.reader.open(rpath) as file:
+            async with self.reader_of(rpath).open(rpath) as file:
                 async for data in file.chunks():
                     _write_all(lpath, data)
             return
-        if os.path.islink(lpath) and await self.reader.is_symlink(rpath):  # noqa: ASYNC240, PTH114
+        if os.path.islink(lpath) and await self.reader_of(rpath).is_symlink(rpath):  # noqa: ASYNC240, PTH114
             raise both_links(rpath, os.fspath(lpath))
         try:
             await asyncio.to_thread(os.makedirs, Path(lpath).parent, exist_ok=True)
-            await self.reader.get_file(rpath, lpath, progress=callback.relative_update)
+            await self.reader_of(rpath).get_file(rpath, lpath, progress=callback.relative_update)
         except IsADirectory:
             await asyncio.to_thread(os.makedirs, lpath, exist_ok=True)
 
@@ -543,12 +595,12 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> io.IOBase:
         del kwargs  # about caches and transactions
         if mode == "rb":
-            with self.following_name():
-                if self.at is not None:
-                    self.owner.client()
-                    self.owner.run(check_name(self))
-                raw = open_file(self.owner, self.reader, path, mode, 0)
+            with self.following_name(path):
+                if isinstance(reader := self.reader_of(path), SnapshotView):
+                    self.owner.run(check_names(self, path))
+                raw = open_file(self.owner, reader, path, mode, 0)
             return NokvFile(self, cast("ReaderFile", raw), block_size)
+        path = self._live(path)
         if mode == "xb" and self.exists(path):  # the file's close checks it again, atomically
             message = f"{path} already exists"
             raise AlreadyExists(message)
@@ -595,7 +647,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         self, path: str, value: bytes, mode: str = "overwrite", **kwargs: object
     ) -> None:
         del kwargs
-        path = self._strip_protocol(path)
+        path = self._live(path)
         await self.writer.write_bytes(path, value, if_absent=mode == "create")
 
     async def _put(
@@ -617,7 +669,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **kwargs: object,
     ) -> None:
         del kwargs
-        rpath = self._strip_protocol(rpath)
+        rpath = self._live(rpath)
         found = await asyncio.to_thread(os.stat, lpath)
         if stat.S_ISDIR(found.st_mode):
             await self._makedirs(rpath, exist_ok=True)
@@ -636,7 +688,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _touch(self, path: str, truncate: bool = True, **kwargs: object) -> None:
         del kwargs
-        path = self._strip_protocol(path)
+        path = self._live(path)
         if truncate or not await self.writer.exists(path):
             await self.writer.write_bytes(path, b"")
         else:
@@ -646,11 +698,11 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: object) -> None:
         del kwargs
-        path = self._strip_protocol(path)
+        path = self._live(path)
         await self.writer.create_directory(path, parents=create_parents, exist_ok=False)
 
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
-        path = self._strip_protocol(path)
+        path = self._live(path)
         await self.writer.create_directory(path, parents=True, exist_ok=exist_ok)
 
     # ------------------------------------------------------------ copying, moving and removing
@@ -665,11 +717,12 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _cp_file(self, path1: str, path2: str, **kwargs: object) -> None:
         del kwargs
         self._refuse_transaction("copy")
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-        if await self.writer.is_dir(source):
+        source, target = self._strip_protocol(path1), self._live(path2)
+        if await self._isdir(source):
             await self._makedirs(target, exist_ok=True)
         else:
-            await self._place(self.writer.copy, source, target)
+            path, at = await find_past(self.writer.core, source, None)
+            await self._place(lambda *_: self.writer.copy(path, target, at=at), source, target)
 
     async def _copy(
         self,
@@ -686,7 +739,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             refuse_same_names(await self._expand_path(path1, recursive=True), path2)
         if recursive and maxdepth is None and is_plain(path1) and isinstance(path2, str):
             source, target = self._strip_protocol(path1), await self._target(path1, path2)
-            if await is_clonable(self.writer, source) and not await self.writer.exists(target):
+            can_clone = not snapshot_in(source) and await is_clonable(self.writer, source)
+            if can_clone and not await self.writer.exists(target):
                 await self._place(functools.partial(clone_anywhere, self.writer), source, target)
                 return
         await super()._copy(path1, path2, recursive, on_error, maxdepth, **kwargs)
@@ -726,14 +780,14 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 raise InvalidArgument(message, hint="change their order, or use a third name")
         for source, target in pairs:
             if source != target:
-                await self._move(source, target)
+                await self._move(self._live(source), self._live(target))
 
     mv = blocking(_mv)
 
     async def _mv_file(self, path1: str, path2: str) -> None:
         """Rename a file. fsspec would copy and remove it, also if both paths lead to it."""
         self._refuse_transaction("move")
-        await self._rename(self._strip_protocol(path1), self._strip_protocol(path2))
+        await self._rename(self._live(path1), self._live(path2))
 
     async def _move(self, source: str, target: str, top: Attr | None = None) -> None:
         """Move a file or directory. As in a copy, a directory is merged into an existing one.
@@ -757,7 +811,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _target(self, path1: str, path2: str) -> str:
         """Return where fsspec places a copy of `path1`: at `path2`, or in that directory."""
-        target: str = self._strip_protocol(path2)
+        target = self._live(path2)
         if path1.endswith("/") or not (path2.endswith("/") or await self.writer.is_dir(target)):
             return target
         return f"{target.rstrip('/')}/{path1.rpartition('/')[2]}"
@@ -769,7 +823,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         try:
             await change(source, target)
         except NotFound:
-            if not await self.writer.exists(source):
+            if not await self._exists(source):
                 raise
             await self.writer.create_directory(self._parent(target), parents=True, exist_ok=True)
             await change(source, target)
@@ -796,8 +850,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _named(self, paths: str | list[str]) -> list[str]:
         """Expand wildcards, except in a path that exists as it is written."""
         found: set[str] = set()
-        is_many = isinstance(paths, list | tuple | set)
-        for path in self._strip_protocol(list(paths) if is_many else [paths]):
+        for path in map(self._live, self._strip_all(paths)):
             if is_plain(path) or await self._lexists(path):
                 found.add(path)
             else:
@@ -809,7 +862,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _rm_file(self, path: str, **kwargs: object) -> None:
         del kwargs
         self._refuse_transaction("remove")
-        await self.writer.unlink(self._strip_protocol(path))
+        await self.writer.unlink(self._live(path))
 
     async def _rm_tree(self, path: str) -> None:
         try:
@@ -819,7 +872,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _rmdir(self, path: str) -> None:
         self._refuse_transaction("remove")
-        await self.writer.rmdir(self._strip_protocol(path))
+        await self.writer.rmdir(self._live(path))
 
     rmdir = blocking(_rmdir)
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import torch.distributed as dist
+from torch.distributed.checkpoint import Metadata
 
 from nokv.client import Draft
 from nokv.client.inner import (
@@ -22,12 +23,12 @@ from nokv.client.inner import (
     own_client,
     step_path,
 )
-from nokv.errors import InvalidArgument
+from nokv.errors import InvalidArgument, NotFound
 from nokv.torch import saving
 from nokv.torch.background import Background
 from nokv.torch.files.host import Stager, Value
 from nokv.torch.files.read import Targets
-from nokv.torch.names import METADATA, path_of
+from nokv.torch.names import METADATA, run_of
 from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.reader import StorageReader
 from nokv.torch.states.describe import describe
@@ -46,6 +47,8 @@ class Checkpoints:
         keep: how many of the last steps remain after a save; None: all.
         keep_best: a field whose best step remains too.
         maximize: the highest value of that field is the best, instead of the lowest.
+        max_drift: how far the ranks' copies of a parameter or moment may differ, as a share of its
+            norm. The lowest rank's copy is saved. None: 0.01 in a model with DTensors, else 0.
         fs: a client of `nokv.connect_sync`; None: connect to the default cluster.
         group: the process group of the ranks that take part; None: all ranks.
         timeout_s: how long a rank waits for the others; None: the timeout of that group.
@@ -58,15 +61,19 @@ class Checkpoints:
         keep: int | None = None,
         keep_best: str | None = None,
         maximize: bool = False,
+        max_drift: float | None = None,
         fs: Client | None = None,
         group: dist.ProcessGroup | None = None,
         timeout_s: float | None = None,
     ) -> None:
         check_retention(keep, keep_best, maximize=maximize)
-        self.path = path_of(path)
+        if max_drift is not None and not max_drift >= 0:
+            raise InvalidArgument(f"max_drift must be at least 0, got {max_drift}")
+        self.path = run_of(path)
         self.keep = keep
         self.keep_best = keep_best
         self.maximize = maximize
+        self.max_drift = max_drift
         self.fs = fs or own_client()
         self._ranks = partial(ranks_of, group, timeout_s)
         self._saving: Background | None = None
@@ -174,8 +181,9 @@ class Checkpoints:
             )
             return draft, last
 
-        def commit(draft: Draft, differing: list[Path]) -> None:
-            self._warn(differing)
+        def commit(draft: Draft, differing: list[Path], drifted: list[Path]) -> None:
+            self._warn(differing, "wrap them in nokv.torch.PerRank to save all")
+            self._warn(drifted, "their copies have drifted apart, within max_drift")
             self.fs.checkpoints.commit(
                 draft,
                 fields=fields,
@@ -185,14 +193,15 @@ class Checkpoints:
                 discard_later=discard_later,
             )
 
-        return saving.Destination(path, begin, commit)
+        return saving.Destination(path, begin, commit, self.max_drift)
 
-    def _warn(self, differing: list[Path]) -> None:
+    def _warn(self, differing: list[Path], hint: str) -> None:
         """Warn once about each entry of the state, with its first path that differs."""
-        if new := {one[:1]: one for one in differing[::-1] if one[:1] not in self._warned}:
+        firsts = {(hint, *one[:1]): one for one in differing[::-1]}
+        if new := {key: one for key, one in firsts.items() if key not in self._warned}:
             names = ", ".join(sorted(map(name_of, new.values()))[:10])
             text = f"the ranks have different values for {names}, and only one rank's are saved"
-            warnings.warn(f"{text}; wrap them in nokv.torch.PerRank to save all", stacklevel=1)
+            warnings.warn(f"{text}; {hint}", stacklevel=1)
             self._warned |= new.keys()
 
     def wait(self) -> None:
@@ -228,12 +237,21 @@ class Checkpoints:
                 return None
             models, view = _models_of(state, ranks), self.fs.at(held.snapshot)
             reader = StorageReader(held.path, at=held.snapshot, fs=self.fs)
-            metadata = ranks.on_each(reader.read_metadata)
+            metadata = ranks.on_each(lambda: _metadata_of(reader))
             fill = partial(Targets.read, fs=view, path=held.path, metadata=metadata)
             loading = Loading(metadata, fill, models, ranks.rank, len(ranks.members))
             ranks.on_each(lambda: loading.read(state))
             ranks.on_each(loading.finish)
             return held.step
+
+
+def _metadata_of(reader: StorageReader) -> Metadata:
+    try:
+        return reader.read_metadata()
+    except NotFound:
+        message = "{} was not saved by Checkpoints: it has no {}"
+        hint = "a Trainer's steps load with from_pretrained, and Lightning's with Lightning"
+        raise NotFound(message, reader.path, METADATA, hint=hint) from None
 
 
 def _models_of(state: object, ranks: Ranks) -> Models:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import sys
 import warnings
 import weakref
 from collections import Counter
@@ -14,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from nokv.client.inner import (
+    OUTAGE_S,
     AnyPath,
     Client,
     DatasetFiles,
@@ -23,7 +25,7 @@ from nokv.client.inner import (
     run_with,
 )
 from nokv.errors import InvalidArgument, NotFound, SnapshotGone, Unavailable
-from nokv.torch.names import path_of
+from nokv.torch.names import past_of
 from nokv.torch.ranks import is_distributed
 
 _made: Final = Counter[str]()
@@ -57,6 +59,8 @@ class Dataset(torch.utils.data.Dataset):
         snapshot: the name of a snapshot of it or of an ancestor; None: its present state.
         pattern: take only the relative paths that match, such as `*.jpg`; `*` matches `/` too.
         transform: turns a `Sample` into the item.
+        follow_links: include the files of linked folders. Links to files always count.
+        wait_s: how long a read waits during an outage of the nodes or the store.
         fs: a client of `nokv.connect_sync`; None: connect to the default cluster.
     """
 
@@ -67,18 +71,22 @@ class Dataset(torch.utils.data.Dataset):
         *,
         pattern: str = "*",
         transform: Callable[[Sample], object] | None = None,
+        follow_links: bool = False,
+        wait_s: float = OUTAGE_S,
         fs: Client | None = None,
     ) -> None:
-        self.path = path_of(path)
+        self._fs = fs or own_client()
+        self.path, snapshot = past_of(self._fs, path, snapshot)
         self.snapshot = ""
         self.transform = transform
         self._pattern = pattern
-        self._fs = fs or own_client()
+        self._file_options: dict[str, Any] = {"follow_links": follow_links, "wait_s": wait_s}
         self._files: DatasetFiles | None = None
         self._key = ""
         """Where the ranks have yet to agree on the snapshot, in the store of their group."""
         self._paths: list[str] | None = None
         """The list that the program has seen, and may have changed."""
+        self._has_set_paths = False
         self._identity = ""
         """Identifies the directory after a rename, if the snapshot is its own."""
         self._facts: dict[str, object] = {}
@@ -98,12 +106,22 @@ class Dataset(torch.utils.data.Dataset):
                 self._restore(saved[-1])
             _unnamed[id(self)] = self
 
+    def __init_subclass__(cls, **options: object) -> None:
+        """Give loaders the items of a new `__getitem__`. They prefer `__getitems__`."""
+        super().__init_subclass__(**options)
+        methods = {"__getitem__", "__getitems__"}
+        newest = next(found for one in cls.__mro__ if (found := methods & vars(one).keys()))
+        if newest == {"__getitem__"}:
+            cls.__getitems__ = cls.__one_by_one  # type: ignore[method-assign]
+        elif newest == {"__getitems__"} and cls.__getitem__ is Dataset.__getitem__:
+            cls.__read = cls.__getitems__
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Let the hooks find a copy too, such as that of a spawned rank."""
         if "_files" not in state:  # 0.3.0 has pickled it
             state |= {"_files": None, "_paths": state.pop("paths"), "_is_named": True}
             state |= {"_identity": "", "_facts": {}, "_used": set()}
-        self.__dict__.update(state)
+        self.__dict__.update({"_file_options": {}, "_has_set_paths": False} | state)
         if not self._is_named:
             _unnamed[id(self)] = self
 
@@ -118,7 +136,7 @@ class Dataset(torch.utils.data.Dataset):
     @paths.setter
     def paths(self, paths: list[str]) -> None:
         self._use("paths")
-        self._paths = paths
+        self._paths, self._has_set_paths = paths, True
 
     def __bool__(self) -> bool:
         """Return False if the snapshot has no files."""
@@ -137,7 +155,7 @@ class Dataset(torch.utils.data.Dataset):
 
     def __getitem__(self, index: int) -> Any:  # noqa: ANN401 - the result of `transform`
         """Return one item."""
-        return self.__getitems__([index])[0]
+        return self.__read([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Return a batch of items. It reads their files in parallel."""
@@ -146,6 +164,14 @@ class Dataset(torch.utils.data.Dataset):
         self._warn(files)
         samples = list(map(Sample._make, found))
         return samples if self.transform is None else list(map(self.transform, samples))
+
+    __read = __getitems__  # a subclass may well have its own `_read`
+
+    def __one_by_one(self, indices: Sequence[int]) -> list[Any]:
+        caller = sys._getframe(1)  # noqa: SLF001
+        if caller.f_code.co_name == "__getitem__" and caller.f_locals.get("self") is self:
+            return list(self.__read(indices))  # such as for the frames of a clip
+        return [self[index] for index in indices]
 
     def state_dict(self) -> dict[str, str]:
         """Return the name of the snapshot."""
@@ -159,10 +185,26 @@ class Dataset(torch.utils.data.Dataset):
         """Read the saved snapshot from now on. Create samplers and loaders afterwards.
 
         Raises:
+            InvalidArgument: the job has set `paths`, and the saved snapshot has other names.
             SnapshotGone: it has expired or was deleted.
         """
         self._key = ""
-        self._open(state["snapshot"])
+        self._switch_snapshot(state["snapshot"])
+
+    def _switch_snapshot(self, snapshot: str) -> None:
+        """Open another snapshot, and keep the program's selection of files."""
+        if snapshot and snapshot == self.snapshot:
+            self._opened()
+            return
+        files, paths, before = self._files, self._paths, self._facts
+        is_edited = files is not None and paths is not None and paths != files.names()
+        self._open(snapshot, ["paths"] * (self._has_set_paths or is_edited))
+        if before.get("paths") == self._facts.get("paths"):
+            self._paths = paths
+        elif any(before[one] != self._facts[one] for one in self._used - {"contents"}):
+            counts = f"{self._facts['length']} files, but the job has seen {before['length']}"
+            text = f"the dataset {self.path} has changed: in snapshot {snapshot} it has {counts}"
+            warnings.warn(f"{text}; create splits and samplers after the load", stacklevel=1)
 
     def _use(self, fact: str) -> DatasetFiles:
         self._agree()
@@ -239,7 +281,7 @@ class Dataset(torch.utils.data.Dataset):
         if not (name := store.get(key).decode()):
             self._fs.read_page(self.path, limit=1)  # raises the likely cause
             raise Unavailable("another rank could not create a snapshot of {}", self.path)
-        self._open(name)
+        self._switch_snapshot(name)
 
     def _open(self, snapshot: str, unchanged: Sequence[str] = ()) -> None:
         if not snapshot or (snapshot == self.snapshot and self._files):
@@ -249,7 +291,7 @@ class Dataset(torch.utils.data.Dataset):
         )
         top, identity = decode_name(info.path), "{}:{}".format(*info.identity)
         root = top if identity == self._identity else self.path  # its name in the snapshot
-        files = DatasetFiles(self._fs, info, root, self._pattern)
+        files = DatasetFiles(self._fs, info, root, self._pattern, **self._file_options)
         facts = files.facts._asdict()
         if changed := [one for one in unchanged if facts[one] != self._facts[one]]:
             message = "{} has changed since the checkpoint, and the job has already used its new {}"
@@ -260,6 +302,16 @@ class Dataset(torch.utils.data.Dataset):
         self.snapshot, self._files, self._facts = snapshot, files, facts
         self._identity = identity if root == top else ""
         self._warn(files)
+        self._warn_of_missing(files)
+
+    def _warn_of_missing(self, files: DatasetFiles) -> None:
+        if links := ", ".join(map(decode_name, files.facts.left_out)):
+            text = f"the dataset {self.path} leaves out links, such as {links}"
+            hint = "follow_links=True includes those that lead to a folder in the snapshot"
+            warnings.warn(f"{text}; {hint}", stacklevel=1)
+        if not files.facts.length:
+            text = f"no file of the dataset {self.path} matches {self._pattern!r}"
+            warnings.warn(f"{text}; a pattern has only *, ? and [...]", stacklevel=1)
 
     def _warn(self, files: DatasetFiles) -> None:
         if not files.may_renew:

@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from nokv.client.inner import AnyPath, Client, own_client
 from nokv.errors import Stale
 from nokv.torch.files.read import read_items
-from nokv.torch.names import METADATA, is_url, path_of
+from nokv.torch.names import METADATA, is_url, past_of
 
 
 class StorageReader(dcp.StorageReader):
@@ -27,16 +27,20 @@ class StorageReader(dcp.StorageReader):
     """
 
     def __init__(self, path: AnyPath, *, at: str | None = None, fs: Client | None = None) -> None:
-        self.path = path_of(path)
-        client = fs or own_client()
-        self._fs = client if at is None else client.at(at)
+        self._client, self._at = fs or own_client(), at
+        self._choose(path)
         self._metadata: dcp.Metadata = None
         self._identity = (0, 0)
         """The view and generation of the file that the metadata came from."""
 
     def reset(self, checkpoint_id: AnyPath | None = None) -> None:
         """Read another path."""
-        self.path = path_of(checkpoint_id or self.path)
+        if checkpoint_id:
+            self._choose(checkpoint_id)
+
+    def _choose(self, path: AnyPath) -> None:
+        self.path, at = past_of(self._client, path, self._at)
+        self._fs = self._client if at is None else self._client.at(at)
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: AnyPath) -> bool:

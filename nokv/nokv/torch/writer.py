@@ -22,7 +22,7 @@ from nokv.client.inner import (
 from nokv.errors import InvalidArgument, NotEmpty, NotSupported
 from nokv.torch.files.host import Host
 from nokv.torch.files.write import plan_files, size_of, write_file, write_metadata
-from nokv.torch.names import METADATA, is_url, path_of
+from nokv.torch.names import METADATA, is_url, run_of
 from nokv.torch.ranks import is_distributed
 
 # A single process is a normal use here. `catch_warnings` would not cover a background save.
@@ -49,7 +49,7 @@ class StorageWriter(dcp.StorageWriter):
         fields: Fields | None = None,
         reuse: bool = True,
     ) -> None:
-        self.path = path_of(path)
+        self.path = run_of(path)
         self._fs = fs or own_client()
         # A copy, because the training may change a tensor in them during a background save.
         self._fields = None if fields is None else decode_fields(encode_fields(fields))
@@ -87,7 +87,7 @@ class StorageWriter(dcp.StorageWriter):
 
     def reset(self, checkpoint_id: AnyPath | None = None) -> None:
         """Write to another path."""
-        self.path = path_of(checkpoint_id or self.path)
+        self.path = run_of(checkpoint_id) if checkpoint_id else self.path
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: AnyPath) -> bool:

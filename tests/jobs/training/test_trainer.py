@@ -1,6 +1,7 @@
 """Jobs of the Trainer of transformers. Its guide shows excerpts of them."""
 
 import signal
+import tempfile
 import uuid
 
 import pytest
@@ -47,8 +48,11 @@ def train(start, model, how, **options):
 
 def download():
     with nokv.connect_sync() as fs:
-        step = fs.checkpoints.steps("/team/run")[-1]
-        fs.get_tree(f"/team/run/step-{step}", "result")
+        held = fs.checkpoints.hold("/team/run")  # lasts even if the job removes this step
+        result = f"{tempfile.mkdtemp(dir='.')}/model"
+        fs.at(held.snapshot).get_tree(held.path, result)
+        fs.checkpoints.release(held)
+    return result
 
 
 @pytest.fixture
@@ -61,24 +65,24 @@ def grow(fs):
 def test_lora(fs, grow, how, resumes):
     def job(start):
         model = get_peft_model(tiny_model(), LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
-        result = train(start, model, how, gradient_accumulation_steps=2)
-        download()
+        trained = train(start, model, how, gradient_accumulation_steps=2)
+        result = download()
         with torch.random.fork_rng():
             base = tiny_model()
-            model = PeftModel.from_pretrained(base, "result")
-        assert exact(model.state_dict()) == exact(result[0])
-        return result
+            model = PeftModel.from_pretrained(base, result)
+        assert exact(model.state_dict()) == exact(trained[0])
+        return trained
 
     assert_resumes(fs, job, resumes=resumes, between=grow)
 
 
 def test_ddp_that_evaluates_each_epoch(fs, grow):
     def job(start):
-        result = train(start, tiny_model(), signal.SIGKILL, eval_strategy="epoch")
-        download()
-        model = AutoModelForCausalLM.from_pretrained("result")
-        assert exact(model.state_dict()) == exact(result[0])
-        return result
+        trained = train(start, tiny_model(), signal.SIGKILL, eval_strategy="epoch")
+        result = download()
+        model = AutoModelForCausalLM.from_pretrained(result)
+        assert exact(model.state_dict()) == exact(trained[0])
+        return trained
 
     assert_resumes(fs, job, ranks=2, ends=(5, 7), resumes=(4, 6), between=grow)
 

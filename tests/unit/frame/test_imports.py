@@ -44,7 +44,8 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.concurrency", "nokv.monitoring"}
     | {"nokv.serving"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
-    "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client"},
+    "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client", "nokv.mounts"},
+    "nokv.cache_server": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.monitoring"},
     "nokv.monitoring": {"nokv.wire"},
     # The mount table of this machine, for the command line and the mount.
     "nokv.mounts": {"nokv.errors"},

@@ -28,12 +28,15 @@ from nokv.client.training import leases
 from nokv.client.versions.snapshots import LEASE_S
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
+    DeadlineExceeded,
     Forbidden,
     NokvError,
     NotFound,
     ObjectCorrupt,
+    ObjectStoreUnavailable,
     PermissionDenied,
     SnapshotGone,
+    Unavailable,
 )
 from nokv.types.limits import SIGNED_READS_MAX
 from nokv.types.shards import shard_of
@@ -48,6 +51,9 @@ CHECK_S: Final = 10.0
 """The age of a stamp at which a process of the machine renews it in the background."""
 TRUST_S: Final = 60.0
 """The age of a stamp at which a read waits for a node."""
+OUTAGE_S: Final = 300.0
+"""How long a read waits during an outage of the nodes or the store, as a mount does."""
+PAUSE_S: Final = 1.0
 
 
 class DatasetFiles:
@@ -56,7 +62,18 @@ class DatasetFiles:
     Its methods raise SnapshotGone, and the errors of `walk` and `read_many`.
     """
 
-    def __init__(self, fs: Client, snapshot: SnapshotReply, root: str, pattern: str) -> None:
+    _follows, _wait_s = False, OUTAGE_S  # the pickles of 0.4.0 lack them
+
+    def __init__(
+        self,
+        fs: Client,
+        snapshot: SnapshotReply,
+        root: str,
+        pattern: str,
+        *,
+        follow_links: bool = False,
+        wait_s: float = OUTAGE_S,
+    ) -> None:
         self.facts: Facts
         self.may_renew = True
         """False if the snapshot expires within a week, and this client cannot prevent that."""
@@ -64,6 +81,8 @@ class DatasetFiles:
         self._snapshot = snapshot
         self._root = root
         self._pattern = pattern
+        self._follows = follow_links
+        self._wait_s = wait_s
         self._key = ""
         self._sources: tuple[Source, ...] = ()
         self._known: KnownCluster
@@ -96,7 +115,19 @@ class DatasetFiles:
 
     def _run(self, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
         start_lazily(self._fs, self._known)
-        return run_with(self._fs, work)
+        return run_with(self._fs, partial(self._outwait, work))
+
+    async def _outwait(self, work: Callable[[AsyncClient], Awaitable[T]], fs: AsyncClient) -> T:
+        end_s = time.monotonic() + self._wait_s
+        while True:
+            try:
+                return await work(fs)
+            except (Unavailable, DeadlineExceeded, ObjectStoreUnavailable) as error:
+                fs.core.check_open()
+                if time.monotonic() >= end_s:
+                    raise
+                log.warning("the dataset %s waits: %s", self._root, error)
+            await asyncio.sleep(fs.core.rng.uniform(0, PAUSE_S))
 
     def _look(self, look: Callable[[Manifest], T]) -> T:
         copy = self._copy = self._copy or local_manifests.find(self._key)
@@ -114,11 +145,14 @@ class DatasetFiles:
         user = core.caller.uid, core.caller.gid, sorted(core.caller.groups), core.caller.token
         # After a restore, the numbers of snapshots and versions repeat.
         state = core.router.cluster, core.volume.volume, one.snapshot, one.version
-        choice = one.created_wall_ns, core.root, self._root, self._pattern, manifest.LAYOUT
-        key = self._key = hashlib.sha256(ascii((user, state, choice)).encode()).hexdigest()[:32]
+        choice = one.created_wall_ns, core.root, self._root, self._pattern, self._follows
+        named = ascii((user, state, choice, manifest.LAYOUT)).encode()
+        key = self._key = hashlib.sha256(named).hexdigest()[:32]
         if one.left_s is not None and one.left_s < LEASE_S:  # it could expire during the walk
             await leases.keep_dataset(core, core.options, one)
-        build = partial(manifest.build, core, view, self._root, self._pattern, key)
+        build = partial(
+            manifest.build, core, view, self._root, self._pattern, key, follow_links=self._follows
+        )
         fetch = partial(stored_manifests.load_or_build, core, one, key, build)
         copy = self._copy = await local_manifests.find_or_fetch(key, fetch)
         self.facts = copy.manifest.facts

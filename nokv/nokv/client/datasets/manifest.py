@@ -16,28 +16,28 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from itertools import chain
 from mmap import mmap
-from typing import Final, NamedTuple, NoReturn, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from nokv.client.cluster.core import Core
+from nokv.client.datasets.selection import Selection
 from nokv.client.entries import attr_of
 from nokv.client.files.read_many import plan
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.readonly import SnapshotView
 from nokv.concurrency.tasks import all_or_none
-from nokv.errors import NokvError, ObjectCorrupt
+from nokv.errors import ObjectCorrupt
 from nokv.types.limits import MAPS_MAX
 from nokv.types.reads import BodyMapReply, ChunkAt
 from nokv.types.values import INLINE, Attr, StoredChunk, StoredExtent, StoredObject
 
 T = TypeVar("T")
 
-LAYOUT: Final = 1
+LAYOUT: Final = 2
 """A part of each key. Raise it with any change of the records."""
 
 PARALLEL: Final = 4
@@ -55,6 +55,8 @@ class Facts(NamedTuple):
     length: int
     paths: bytes
     contents: bytes
+    left_out: tuple[bytes, ...] = ()
+    """Some links that lead to a folder or nowhere, and were not followed."""
 
 
 class _File(msgspec.Struct, array_like=True):
@@ -111,18 +113,18 @@ class Manifest:
         return decode_name(file.name), BodyMapReply(attr, tuple(chunks), 0)
 
 
-async def build(core: Core, view: SnapshotView, root: str, pattern: str, key: str) -> Manifest:
+async def build(
+    core: Core, view: SnapshotView, root: str, pattern: str, key: str, *, follow_links: bool = False
+) -> Manifest:
     """Walk a directory, and return the manifest of the files whose relative paths match."""
     prefix, inline_max = root.rstrip("/") + "/", core.volume.inline_max
     files: list[tuple[str, int]] = []
     small: set[str] = set()
-    async for _, _, entries in view.walk(root, onerror=_raise):
-        for entry in entries:
-            name, attr = entry.path.removeprefix(prefix), attr_of(entry)
-            if fnmatchcase(name, pattern) and (entry.is_file() or await view.is_file(entry.path)):
-                files.append((name, attr.mtime_ns))
-                if entry.is_file() and attr.size <= inline_max and not attr.is_imported:
-                    small.add(name)
+    selection = Selection(view, root, pattern, follow_links=follow_links)
+    async for name, entry in selection.files():
+        files.append((name, (attr := attr_of(entry)).mtime_ns))
+        if entry.is_file() and attr.size <= inline_max and not attr.is_imported:
+            small.add(name)
     files.sort()
     names, writer = [name for name, _ in files], _Writer(key, len(files))
 
@@ -137,7 +139,8 @@ async def build(core: Core, view: SnapshotView, root: str, pattern: str, key: st
             asked = [tasks.create_task(maps_of(names[at : at + MAPS_MAX])) for at in starts]
         for name, found in chain.from_iterable(one.result() for one in asked):
             writer.add_file(name, found)
-    facts = await asyncio.to_thread(lambda: Facts(len(names), _digest(names), _digest(files)))
+    digests = await asyncio.to_thread(lambda: (_digest(names), _digest(files)))
+    facts = Facts(len(names), *digests, tuple(map(encode_name, selection.left_out)))
     return Manifest(key, await asyncio.to_thread(writer.finish, facts))
 
 
@@ -188,7 +191,3 @@ def _damaged() -> ObjectCorrupt:
 
 def _digest(items: Sequence[object]) -> bytes:
     return hashlib.sha256(repr(items).encode()).digest()
-
-
-def _raise(error: NokvError) -> NoReturn:
-    raise error

@@ -91,7 +91,7 @@ class Draft(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The directory to write into, with any client of the same user or token."""
+        """The directory to write into, with the SDK of the same user or token, not a mount."""
         return f"{self.workspace}/{OPEN}"
 
 

@@ -6,8 +6,7 @@ import contextvars
 import ctypes
 import functools
 import io
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO, Final, TypeAlias
 
 import torch
@@ -24,6 +23,10 @@ SLICE_BYTES: Final = 64 << 20
 
 KEPT_BYTES_MAX: Final = 64 << 20
 """For the copies of small tensors, which `write_pieces` may ask for long after their hashes."""
+
+BLOCK_BYTES_MAX: Final = 8 << 30
+"""For the memory of a background save. Only a larger tensor gets a larger block."""
+ALIGNMENT: Final = 64
 
 _NO_CHECKSUM: Final = {"save.compute_crc32": False}
 
@@ -88,7 +91,7 @@ class Host:
         is_kept = size < SHARED_BYTES_MIN and self._small_bytes < KEPT_BYTES_MAX
         if isinstance(value, torch.Tensor) and not (value.is_cpu and is_dense(value)):
             if not is_kept and size > len(self._buffer):
-                self._buffer = _allocate(size, like=value)
+                self._buffer = _allocate(size, is_pinned=_needs_pin(value))
             value = copy_to_host(value, _allocate(size) if is_kept else self._buffer[:size])
         self._small_bytes += size * is_kept
         (self._small if is_kept else self._last)[number] = value
@@ -96,23 +99,45 @@ class Host:
 
 
 class Stager:
-    """Copies the values for a background save, into the buffers of the one before."""
+    """Copies the values for a background save, into the memory of the one before.
+
+    Torch rounds pinned memory up to a power of two. So the copies share a few such blocks.
+    """
 
     def __init__(self) -> None:
-        self._buffers: dict[int, list[torch.Tensor]] = {}
-        """By size."""
+        self._blocks: dict[bool, list[torch.Tensor]] = {False: [], True: []}
+        """By whether they are pinned."""
 
     def stage(self, values: Sequence[Value]) -> list[Value]:
         """Return copies that remain valid until the next call."""
-        free, self._buffers = self._buffers, defaultdict(list)
         copies = list(map(_plain_or_pickled, values))
-        for number, value in enumerate(copies):
-            if isinstance(value, torch.Tensor):
-                size = value.nbytes
-                buffer = free[size].pop() if free.get(size) else _allocate(size, like=value)
-                self._buffers[size].append(buffer)
-                copies[number] = copy_to_host(value, buffer)
+        tensors = {at: one for at, one in enumerate(copies) if isinstance(one, torch.Tensor)}
+        for is_pinned, blocks in self._blocks.items():
+            own = {at: one for at, one in tensors.items() if _needs_pin(one) == is_pinned}
+            lengths, places = pack({at: one.nbytes for at, one in own.items()})
+            free, blocks[:] = [one for one in blocks if len(one) in lengths], []
+            for length in lengths:
+                is_free = free and len(free[0]) == length
+                blocks.append(free.pop(0) if is_free else _allocate(length, is_pinned=is_pinned))
+            for at, (block, start) in places.items():
+                copies[at] = copy_to_host(own[at], blocks[block][start : start + own[at].nbytes])
         return copies
+
+
+def pack(sizes: Mapping[int, int]) -> tuple[list[int], dict[int, tuple[int, int]]]:
+    """Return the lengths of blocks, which are powers of two, and each item's block and offset."""
+    padded = {key: max(ALIGNMENT, size + -size % ALIGNMENT) for key, size in sizes.items()}
+    left, lengths, room, places = sum(padded.values()), list[int](), list[int](), {}
+    for key, size in sorted(padded.items(), key=lambda item: -item[1]):
+        block = next((at for at, free in enumerate(room) if free >= size), len(room))
+        if block == len(room):
+            wanted = min(BLOCK_BYTES_MAX, max(1, left - sum(room)))
+            lengths.append(1 << max((size - 1).bit_length(), wanted.bit_length() - 1))
+            room.append(lengths[-1])
+        places[key] = block, lengths[block] - room[block]
+        room[block] -= size
+        left -= size
+    return lengths, places
 
 
 def copy_to_host(source: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
@@ -129,9 +154,11 @@ def copy_to_host(source: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
     return target
 
 
-def _allocate(size: int, like: torch.Tensor | None = None) -> torch.Tensor:
-    """Return bytes, which are pinned for a tensor of a GPU."""
-    is_pinned = like is not None and (like.is_cuda or like.is_xpu)
+def _needs_pin(tensor: torch.Tensor) -> bool:
+    return bool(tensor.is_cuda or tensor.is_xpu)
+
+
+def _allocate(size: int, *, is_pinned: bool = False) -> torch.Tensor:
     with torch.inference_mode(mode=False):  # or only saves in that mode could reuse them
         return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
 

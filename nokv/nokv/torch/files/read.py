@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, BinaryIO
 
 import torch
@@ -20,8 +20,9 @@ from nokv.torch.files.in_place import load_in_place
 class Targets(dcp.DefaultLoadPlanner):
     """The values that one read fills, by name."""
 
-    def __init__(self) -> None:
+    def __init__(self, device_for: Callable[[str], torch.device]) -> None:
         super().__init__(flatten_state_dict=False)
+        self._device_for = device_for
         self.values: dict[str, Any] = {}
         self.new: set[str] = set()
         """The tensors that were created for this read. A saved subclass replaces them."""
@@ -32,8 +33,13 @@ class Targets(dcp.DefaultLoadPlanner):
         read_items(fs, path, metadata, self.create_local_plan().items, self)
 
     def load_bytes(self, item: dcp.ReadItem, value: io.BytesIO) -> None:
-        """Unpickle a value that is no tensor."""
-        self.values[item.dest_index.fqn] = torch.load(value, weights_only=False)
+        """Unpickle a value that is no tensor. Tensors in it may come from another rank's GPU."""
+
+        def place(storage: torch.UntypedStorage, saved: str) -> torch.UntypedStorage:
+            device = str(self._device_for(saved))
+            return torch.serialization.default_restore_location(storage, device)
+
+        self.values[item.dest_index.fqn] = torch.load(value, place, weights_only=False)
 
     def adopt(self, item: dcp.ReadItem, saved: torch.Tensor) -> bool:
         """Take a quantized or sparse tensor as it is. Return False if it must be copied."""

@@ -47,6 +47,7 @@ class Part:
     """It has trained parts or a `PerRank`, so nothing of another rank can replace it."""
     may_differ: bool = False
     """Ranks often have different values for it."""
+    has_dtensors: bool = False
 
 
 def describe(state: dict[str, Any], models: Models, rank: int) -> tuple[Part, list[Value]]:
@@ -85,13 +86,16 @@ class _Describer:
         children = {key: self.part(one, (*path, key), scope) for key, one in entries.items()}
         is_live = any(one.is_live for one in children.values())
         is_needed = node.kind == "ranks" or any(one.is_needed for one in children.values())
-        return Part(node, scope, children, is_live=is_live, is_needed=is_needed)
+        part = Part(node, scope, children, is_live=is_live, is_needed=is_needed)
+        part.has_dtensors = any(one.has_dtensors for one in children.values())
+        return part
 
     def _leaf(self, value: Any, path: Path, scope: Scope) -> Part:
         part = Part(node := Node("value"), scope, is_live=values.is_sharded(value))
         if isinstance(value, torch.Tensor):
             part.items, part.form = self._shards(value), (tuple(value.size()), value.dtype)
             node.number = next((number for number, _ in part.items), 0)
+            node.device = "" if part.is_live or value.is_cpu else value.device.type
             is_parameter = self._models.is_parameter(value)
             part.may_differ = is_parameter is False
             if is_parameter is None and scope == "module":  # the state has only its `state_dict`
@@ -102,7 +106,7 @@ class _Describer:
             part.form = sorted(map(repr, value)) if isinstance(value, set | frozenset) else None
             node.is_trained = scope == "optimizer" and isinstance(value, int | float)
         if isinstance(value, DTensor):
-            node.sharding = sharding_of(value)
+            node.sharding, part.has_dtensors = sharding_of(value), True
         part.is_needed = node.is_trained
         return part
 

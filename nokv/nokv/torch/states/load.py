@@ -62,8 +62,8 @@ class Loading:
         self._rank = rank
         self._count = count
         self._has_same_ranks = self._root.holders.bit_length() == count
-        self._targets = Targets()
-        self._own_targets = Targets()
+        self._targets = Targets(models.device_for)
+        self._own_targets = Targets(models.device_for)
         """Those of a `PerRank`. They are read last, because they may be a model's buffers."""
         self._wanted: list[Wanted] = []
         self._steps: list[Finish] = []
@@ -110,7 +110,8 @@ class Loading:
 
     def _now(self, own: object, node: Node, at: _Place) -> Any:
         """Load a value on which the rest of the plan depends."""
-        others, self._targets, self._wanted = (self._targets, self._wanted), Targets(), []
+        others = self._targets, self._wanted
+        self._targets, self._wanted = Targets(self._models.device_for), []
         finish = self._plan(own, node, at)
         self._read_targets()
         self._targets, self._wanted = others

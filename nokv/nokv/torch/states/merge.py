@@ -17,6 +17,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from nokv.errors import InvalidArgument
 from nokv.torch.files.write import size_of
 from nokv.torch.states.describe import Part
+from nokv.torch.states.drift import DRIFT_DEFAULT, Sample, drift_of
 from nokv.torch.states.tree import Node, record
 from nokv.torch.states.values import Path, name_of
 
@@ -39,12 +40,18 @@ class Shard:
 class Merged:
     """The state of a whole job. `members` are the numbers of its ranks in the default group."""
 
-    def __init__(self, parts: Sequence[Part], members: Sequence[int]) -> None:
+    def __init__(
+        self, parts: Sequence[Part], members: Sequence[int], max_drift: float | None
+    ) -> None:
         self.shards: list[Shard] = []
         self.sizes = [0] * len(parts)
         """The bytes that each rank writes."""
         self.differing: list[Path] = []
         """Where a rank has something that is not saved."""
+        self.doubted: list[tuple[Shard, list[int]]] = []
+        """The shards that may have drifted, with one rank for each copy. The first one counts."""
+        self._max_drift = max_drift
+        self._parts = parts
         self._in_job = {str(member): rank for rank, member in enumerate(members)}
         self._in_group = {str(rank): rank for rank in range(len(members))}
         self._root = self._merge(dict(enumerate(parts)), ())
@@ -116,21 +123,45 @@ class Merged:
             found = {rank: hashes[rank][number] for rank, number in shard.copies.items()}
             leader, right = next(iter(found.items()))
             if others := [rank for rank, one in found.items() if one != right]:
-                ranks = leader, others[0]
-                self._differ(shard.node, shard.path, ranks, is_refused=shard.node.is_trained)
+                if shard.node.is_trained and self._allowed_drift(shard):
+                    distinct = {found[rank]: rank for rank in others}
+                    self.doubted.append((shard, [leader, *distinct.values()]))
+                else:
+                    ranks = leader, others[0]
+                    self._differ(shard.node, shard.path, ranks, is_refused=shard.node.is_trained)
                 if shard.writer in others:
                     shard.writer = leader
                     wrong.append(shard)
         return wrong
 
+    def _allowed_drift(self, shard: Shard) -> float:
+        """Return the limit for a shard. An optimizer may have only layers that are not split."""
+        if shard.path[-1] == "step" or shard.item.tensor_data is None:
+            return 0.0
+        if self._max_drift is not None:
+            return self._max_drift
+        part = state = self._parts[next(iter(shard.copies))]
+        for key in shard.path:
+            if (part := part.children[key]).scope == "module":
+                return DRIFT_DEFAULT * part.has_dtensors
+        return DRIFT_DEFAULT * state.has_dtensors
+
+    @property
+    def drifted(self) -> list[Path]:
+        """The paths of `doubted`."""
+        return [shard.path for shard, _ in self.doubted]
+
+    def check_drift(self, samples: Sequence[Mapping[int, Sample]]) -> None:
+        """Raise InvalidArgument if the copies of a shard in `doubted` are too far apart."""
+        for shard, (leader, *others) in self.doubted:
+            for rank in others:
+                drift = drift_of(*(samples[one][shard.copies[one]] for one in (leader, rank)))
+                if not drift <= self._allowed_drift(shard):
+                    raise _unequal(shard.path, (leader, rank), drift)
+
     def _differ(self, node: Node, path: Path, ranks: tuple[int, int], *, is_refused: bool) -> None:
         if is_refused:
-            message = f"{name_of(path)} differs between ranks {ranks[0]} and {ranks[1]}"
-            hint = (
-                "put each optimizer's model into the state, and give the layers of pipeline stages"
-                " different names; if each rank trains its own, wrap it in nokv.torch.PerRank"
-            )
-            raise InvalidArgument(f"{message}, so the job could not resume", hint=hint)
+            raise _unequal(path, ranks)
         node.differs = True
         self.differing.append(path)
 
@@ -149,6 +180,19 @@ class Merged:
                 chunks.append(data.chunk)
             metadata.storage_data[index] = places[shard.writer][shard.copies[shard.writer]]
         return metadata
+
+
+def _unequal(path: Path, ranks: tuple[int, int], drift: float = math.nan) -> InvalidArgument:
+    message = f"{name_of(path)} differs between ranks {ranks[0]} and {ranks[1]}"
+    remedy = "if each rank trains its own, wrap it in nokv.torch.PerRank"
+    if not math.isnan(drift):
+        message += f" by {drift:.2g} of its norm"
+        remedy = "to save the lowest rank's copy anyway, give Checkpoints a higher max_drift"
+    hint = (
+        "put each optimizer's model into the state, and give the layers of pipeline stages"
+        f" different names; {remedy}"
+    )
+    return InvalidArgument(f"{message}, so the job could not resume", hint=hint)
 
 
 def _is_alike(first: Part, other: Part) -> bool:

@@ -53,6 +53,8 @@ class Models:
         """The result of `choose_named`."""
         self.layouts: dict[object, DTensor] = {}
         """One tensor for each shape and sharding."""
+        self._devices: dict[str, torch.device] = {}
+        """Those of the parameters and buffers, by type."""
         self._optimizers: dict[Optimizer, str] = {}
         self._owners: dict[int, tuple[Module, str, str]] = {}
         """The module of each parameter, its path, and the parameter's name in it."""
@@ -80,6 +82,7 @@ class Models:
 
     def _note(self, tensor: torch.Tensor, *, is_parameter: bool) -> None:
         self._note_layout(tensor)
+        self._devices.setdefault(tensor.device.type, tensor.device)
         if address := address_of(tensor):
             self._is_parameter[address] = is_parameter
 
@@ -88,6 +91,17 @@ class Models:
             self.layouts[value.shape, value.device_mesh, value.placements] = value
         for _, one in _inside(value, None):
             self._note_layout(one)
+
+    def device_for(self, saved: str) -> torch.device:
+        """Return this rank's device for a tensor that was saved on one such as `cuda:3`.
+
+        It is the model's device of that type, or the current one without a model, or else the CPU.
+        """
+        kind, accelerator = saved.partition(":")[0], torch.accelerator
+        is_open = kind not in ("", "cpu") and not self._devices and accelerator.is_available()
+        if is_open and accelerator.current_accelerator().type == kind:
+            return torch.device(kind, accelerator.current_device_index())
+        return self._devices.get(kind, torch.device("cpu"))
 
     def is_parameter(self, value: object) -> bool | None:
         """Return True for a parameter, False for a module's buffer, and None for all else."""

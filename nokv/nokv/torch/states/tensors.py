@@ -92,7 +92,7 @@ def _new(one: Wanted, models: Models) -> torch.Tensor:
         if len(alike) == 1:  # 0.3.0 has not recorded the sharding
             return torch.empty_like(alike[0], dtype=dtype)
     if not node.sharding or not known:
-        return torch.empty(size, dtype=dtype, device="cpu")
+        return torch.empty(size, dtype=dtype, device=models.device_for(node.device))
     shape, names, placements = pickle.loads(node.sharding)  # noqa: S301 - a part of the metadata
     meshes = {tensor.device_mesh for tensor in known}
     fitting = [mesh for mesh in meshes if (mesh.ndim, mesh.mesh_dim_names) == (len(shape), names)]

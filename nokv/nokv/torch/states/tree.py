@@ -42,6 +42,8 @@ class Node:
     """A pickle of the shape and the names of a DTensor's mesh, and of its placements."""
     parameters: dict[Any, tuple[str, str]] | None = None
     """Of an optimizer: the name and data type of each parameter, as far as they are known."""
+    device: str = ""
+    """The type of an unsharded tensor's device, unless that was the CPU."""
 
     def walk(self) -> Iterator[Node]:
         """Yield this node and all below it."""

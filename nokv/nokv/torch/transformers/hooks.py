@@ -24,7 +24,7 @@ from nokv.client import Draft
 from nokv.client.inner import AnyPath, Client, own_client, step_path
 from nokv.errors import InvalidArgument, NotSupported
 from nokv.torch.dataset import restore_datasets
-from nokv.torch.names import path_of
+from nokv.torch.names import run_of
 from nokv.torch.randomness import random_state, set_random_state
 from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.transformers.adapters import load_others, save_others
@@ -80,7 +80,7 @@ def attach(
     for name, effect in INEXACT.items():
         if getattr(args, name):
             warnings.warn(f"with {name}=True, a resumed job {effect}", stacklevel=2)
-    hooks = _Hooks(trainer, path_of(path), fs or own_client(), ranks, discard_later=discard_later)
+    hooks = _Hooks(trainer, run_of(path), fs or own_client(), ranks, discard_later=discard_later)
     folder = hooks.scratch.download(step)
     hooks.restore_datasets(folder)
     hooks.install()
