@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 from tests.cluster.test_backup import run
@@ -13,6 +14,7 @@ from tests.stores.test_conformance import with_store
 import nokv
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError
 from nokv.local.folder import ClusterFolder
+from nokv.objects.azure.settings import account_of
 from nokv.objects.stores.azure import AzureStore
 
 pytestmark = pytest.mark.azure
@@ -34,22 +36,30 @@ async def create_twice(store):
     assert not (await store.list("")).objects
 
 
+async def delete_alone(store):
+    await store._ask("delete", "a", partial(store._delete_blob, "a"))
+    assert not (await store.list("")).objects
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [
         ("KEY", "{key}\r\n"),
         ("ACCOUNT_KEY", "{key}\n"),
         ("SAS_TOKEN", "?{signature}"),
-        ("CONNECTION_STRING", "AccountName=x;AccountKey={key};EndpointSuffix=y"),
+        ("CONNECTION_STRING", "AccountName={account};AccountKey={key};EndpointSuffix=y"),
         ("CONNECTION_STRING", "SharedAccessSignature={signature}"),
     ],
 )
 def test_each_form_of_credentials_works(azurite, opener, monkeypatch, name, value):
     monkeypatch.delenv("AZURE_STORAGE_KEY")
-    value = value.format(key=azurite.secret_key, signature=azurite.signature())
+    value = value.format(
+        account=account_of(azurite.url), key=azurite.secret_key, signature=azurite.signature()
+    )
     monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
-    asyncio.run(opener().put("a", b"1"))  # with a signature, Azurite fails each batch deletion
+    asyncio.run(opener().put("a", b"1"))
     assert asyncio.run(opener().get("a")) == b"1"
+    with_store(opener, delete_alone)
 
 
 def test_variables_do_not_redirect_a_volume(azurite, opener, monkeypatch):

@@ -25,6 +25,7 @@ from nokv.objects.presign import Presigner, probe
 from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import lifecycle
 from nokv.objects.s3.boto_client import BotoClient
+from nokv.objects.s3.bucket_urls import GOOGLE, without_bucket
 from nokv.objects.stores.azure import AzureStore
 from nokv.objects.stores.open import Location, open_plain
 from nokv.objects.stores.s3 import S3Store
@@ -174,7 +175,7 @@ class _Checks:
 
     def without_secrets(self, finding: Finding) -> Finding:
         """Return a finding that can be published. A server's message may quote the request."""
-        hidden = [one for name, one in read_credentials().items() if name != "credential_type"]
+        hidden = [one for name, one in read_credentials("").items() if name != "credential_type"]
         if isinstance(self._plain, S3Store):
             with suppress(ObjectStoreError):
                 hidden += filter(None, self._plain.settings.last_keys or ())
@@ -337,6 +338,8 @@ class _Checks:
             if "NoSuchLifecycleConfiguration" not in error.message:
                 return "warning", f"not checked: {error.message}; {by_hand}"
             found = {}
+        if not all("Status" in one for one in found.get("Rules", ())):  # as at Google
+            return "warning", f"not checked: the rules do not have the form of S3; {by_hand}"
         prefixes = [self._place.prefix + one for one in PLACES]
         rules = [one for one in found.get("Rules", ()) if lifecycle.applies(one, prefixes)]
         _expect(not (harm := "; ".join(_harm(rules))), harm)
@@ -358,6 +361,8 @@ class _Checks:
             return "warning", f"not checked: {error.message}; if it is on, {cost}"
         if found.get("Status") == "Enabled":
             return "warning", f"it is on, so {cost}; so do the objects of this check"
+        if without_bucket(self._place.endpoint).startswith(GOOGLE):
+            return "warning", "it is off; turn off soft delete too, or Google bills deleted objects"
         return "ok", "it is off, so a deletion frees space"
 
     async def _throughput(self) -> Verdict:

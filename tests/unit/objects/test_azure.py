@@ -89,13 +89,69 @@ def test_an_account_with_real_directories_is_refused():
             asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").ensure_bucket())
 
 
-@pytest.mark.parametrize("blank", [(), AZURE_VARIABLES])
-def test_without_a_key_it_uses_the_identity_of_the_machine(monkeypatch, blank):
+@pytest.fixture
+def with_identity(monkeypatch):
+    """A server that is also the identity service of a machine without a key."""
     token = Answer(200, b'{"access_token": "granted", "expires_on": "4000000000"}')
     with s3_mock(lambda request: token if request.bucket == "identity" else None) as mock:
         monkeypatch.setenv("AZURE_MSI_ENDPOINT", f"{mock.url}/identity")
         monkeypatch.delenv("AZURE_STORAGE_KEY")
-        for name in blank:
-            monkeypatch.setenv(name, "")
-        asyncio.run(AzureStore("box", endpoint=f"{mock.url}/bucket").put("a", b""))
-    assert mock.seen[-1].headers["authorization"] == "Bearer granted"
+        yield mock
+
+
+@pytest.mark.parametrize("blank", [(), AZURE_VARIABLES])
+def test_without_a_key_it_uses_the_identity_of_the_machine(with_identity, monkeypatch, blank):
+    for name in blank:
+        monkeypatch.setenv(name, "")
+    asyncio.run(AzureStore("box", endpoint=f"{with_identity.url}/bucket").put("a", b""))
+    assert with_identity.seen[-1].headers["authorization"] == "Bearer granted"
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"CONNECTION_STRING": "AccountName=other;AccountKey=a2V5"},
+        {"CONNECTION_STRING": "BlobEndpoint=http://localhost/other;SharedAccessSignature=sig=a"},
+        {"ACCOUNT": "other", "ACCOUNT_KEY": "a2V5"},
+        {"ACCOUNT": "other", "SAS_TOKEN": "sig=a"},
+    ],
+)
+def test_the_credentials_of_another_account_are_skipped(with_identity, monkeypatch, variables):
+    for name, value in variables.items():
+        monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
+    asyncio.run(AzureStore("box", endpoint=f"{with_identity.url}/bucket").put("a", b""))
+    assert with_identity.seen[-1].headers["authorization"] == "Bearer granted"
+
+
+@pytest.mark.parametrize("source", ["identity", "file", "variable"])
+def test_a_late_renewal_is_an_outage(with_identity, monkeypatch, tmp_path, source):
+    async def main():
+        store = AzureStore("box", endpoint=f"{mock.url}/bucket")
+        await store.put("a", b"")
+        file.write_text("")
+        mock.rules.append(lambda _: refusal)
+        kind = ObjectStoreDenied if source == "variable" else ObjectStoreUnavailable
+        with pytest.raises(kind, match="the reason"):
+            await store.put("b", b"")
+        mock.rules.pop()
+        await store.put("b", b"")
+
+    mock, status = with_identity, 401 if source == "identity" else 403
+    refusal = error(status, "AuthenticationFailed", AuthenticationErrorDetail="the reason")
+    (file := tmp_path / "AZURE_STORAGE_KEY").write_text("a2V5" * (source == "file"))
+    monkeypatch.setenv("NOKV_BUCKET_KEYS", str(tmp_path))
+    monkeypatch.setenv("AZURE_STORAGE_KEY", "a2V5" * (source == "variable"))
+    asyncio.run(main())
+    assert sum(one.bucket == "identity" for one in mock.seen) == 2 * (source == "identity")
+
+
+def test_objects_are_deleted_where_batches_are_refused():
+    async def main():
+        store = AzureStore("box", endpoint=f"{mock.url}/bucket")
+        await store.put("a", b"")
+        assert await store.delete(["a"]) == {}
+        await store.close()
+
+    with s3_mock(lambda one: error(400, "Unsupported") if "comp" in one.query else None) as mock:
+        asyncio.run(main())
+    assert mock.buckets["bucket"] == {}

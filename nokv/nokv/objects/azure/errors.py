@@ -21,6 +21,13 @@ CREDENTIALS_HINT: Final = (
 )
 
 
+def blames_credentials(error: Exception) -> bool:
+    """Return whether a denial is for wrong or expired credentials. That of a HEAD has no code."""
+    answer = s3.answer_in(error)
+    is_refused = answer.status == 403 and answer.code in ("AuthenticationFailed", "")
+    return is_refused or answer.status == 401 or "token request" in str(error)
+
+
 def typed_error(operation: str, name: str, container: str, error: Exception) -> ObjectStoreError:
     """Return the `ObjectStoreError` for an error of obstore."""
     where, answer = f"{operation} {name}", s3.answer_in(error)

@@ -19,6 +19,12 @@ _ENDPOINT: Final = re.compile(
 )
 """Azure has the account in the host name, and an emulator in the path."""
 
+_IDENTITIES: Final = {
+    "AZURE_FEDERATED_TOKEN_FILE": "workload_identity",
+    "AZURE_CLIENT_SECRET": "client_secret",
+    "AZURE_USE_AZURE_CLI": "azure_cli",
+}
+
 
 def account_of(endpoint: str) -> str:
     """Return the account of an endpoint. Raises InvalidArgument, without a signature in it."""
@@ -41,17 +47,40 @@ def check_container(name: str) -> str:
     return name
 
 
-def read_credentials() -> dict[str, str]:
-    """Return obstore's settings for a key or a signature. Without any, it looks for an identity."""
+def read_credentials(account: str) -> dict[str, str]:
+    """Return obstore's settings for a key, a signature or an identity. `account` may be empty."""
+    return credentials_in_file(account) or _credentials_in(os.environ, account) or _identity()
+
+
+def credentials_in_file(account: str) -> dict[str, str]:
+    """Return those of NOKV_BUCKET_KEYS, which can change while a process runs."""
     if path := os.environ.get(KEYS_ENV, "").strip():
         with suppress(OSError):  # systemd may have read it with root's rights
-            if found := _credentials_in(read_variables(Path(path).expanduser())):
-                return found
-    return _credentials_in(os.environ)
+            return _credentials_in(read_variables(Path(path).expanduser()), account)
+    return {}
 
 
-def _credentials_in(variables: Mapping[str, str]) -> dict[str, str]:
+def _identity() -> dict[str, str]:
+    """Name the kind of identity, if obstore would prefer another account's key or signature."""
+    given = {name for name, value in os.environ.items() if value.strip()}
+    if given.isdisjoint((*AZURE_KEYS, *AZURE_SIGNATURES)):
+        return {}
+    kinds = (kind for name, kind in _IDENTITIES.items() if name in given)
+    return {"credential_type": next(kinds, "managed_identity")}
+
+
+def _credentials_in(variables: Mapping[str, str], account: str) -> dict[str, str]:
+    """Skip those of another account, because other libraries read the same variables."""
+
+    def is_foreign(name: str | None) -> bool:
+        return bool(account) and (name or "").strip().lower() not in ("", account)
+
     parts = dict(re.findall(r"(\w+)=([^;]*)", variables.get(AZURE_STRING, "")))
+    in_url = _ENDPOINT.fullmatch(parts.get("BlobEndpoint", "").strip())
+    if is_foreign(parts.get("AccountName")) or (in_url and is_foreign(in_url[1] or in_url[2])):
+        parts = {}
+    if is_foreign(variables.get("AZURE_STORAGE_ACCOUNT")):
+        variables = {}
     for setting, kind, names, part in (
         ("account_key", "access_key", AZURE_KEYS, "AccountKey"),
         ("sas_key", "sas_token", AZURE_SIGNATURES, "SharedAccessSignature"),

@@ -14,6 +14,8 @@ from urllib.parse import urlsplit
 from nokv.errors import InvalidArgument
 
 BUCKET_MARK: Final = "://{bucket}."
+GOOGLE: Final = "https://storage.googleapis.com"
+"""The S3 interface of Google Cloud Storage, which `gs://` means."""
 
 _BUCKET: Final = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _EXTERNAL_BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,254}")
@@ -32,7 +34,8 @@ _AWS_DOMAINS: Final = {
 
 def check_location(bucket: str, endpoint: str, *, is_external: bool = False) -> None:
     """Raise InvalidArgument unless a volume, or else an import or export, can use this bucket."""
-    if (_EXTERNAL_BUCKET if is_external else _BUCKET).fullmatch(bucket) is None:
+    plain = bucket.replace("_", "-") if endpoint else bucket  # Google allows it, unlike AWS
+    if (_EXTERNAL_BUCKET if is_external else _BUCKET).fullmatch(plain) is None:
         raise InvalidArgument(
             f"{bucket[:80]!r} is not the name of an S3 bucket",
             hint="use 3 to 63 lower-case letters, digits, '-' and '.'",

@@ -129,6 +129,7 @@ def parse_answer(status: int, reason: str, body: str) -> Answer:
     """Return the refusal in an HTTP response."""
     region = _REGION.search(html.unescape(body))
     message = _element(body, "Message") or ("" if "<" in body else body)
+    message = _element(body, "AuthenticationErrorDetail") or message  # Azure's reason
     return Answer(
         status,
         _element(body, "Code"),

@@ -9,16 +9,23 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final, TypeAlias, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from nokv.errors import (
     ObjectCorrupt,
+    ObjectMissing,
     ObjectStoreDenied,
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
-from nokv.objects.azure.errors import CREDENTIALS_HINT, typed_error
-from nokv.objects.azure.settings import account_of, check_container, read_credentials
+from nokv.objects.azure.errors import CREDENTIALS_HINT, blames_credentials, typed_error
+from nokv.objects.azure.settings import (
+    account_of,
+    check_container,
+    credentials_in_file,
+    read_credentials,
+)
 from nokv.objects.interface import (
     DELETE_NAMES_MAX,
     LIST_NAMES_MAX,
@@ -31,7 +38,7 @@ from nokv.objects.interface import (
     volume_prefix,
 )
 from nokv.objects.layout import PROBES_PREFIX
-from nokv.objects.s3.errors import answer_in
+from nokv.objects.s3.errors import Refused, answer_in, parse_answer
 from nokv.objects.s3.fork_safety import import_obstore
 from nokv.objects.s3.interpreter_lock import LockSharing
 from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT
@@ -40,11 +47,17 @@ from nokv.objects.stores.paging import Listings, info_of
 from nokv.objects.stores.single_deletions import delete_each
 from nokv.variables import AZURE_VARIABLES
 
+if TYPE_CHECKING:
+    from nokv.objects.s3.presigned_client import HttpClient
+
 _Obstore: TypeAlias = Any
 T = TypeVar("T")
 
 BATCH_MAX: Final = 256
 """The limit of Blob Batch."""
+
+SIGNED: Final = timedelta(minutes=15)
+"""The life of the signature for one deletion."""
 
 
 class AzureStore:
@@ -66,6 +79,8 @@ class AzureStore:
         self._opening = asyncio.Lock()
         self._client: _Obstore = None
         self._credentials: dict[str, str] = {}
+        self._is_from_file = self._has_worked = False
+        self._http: HttpClient | None = None
         self.requests = 0
 
     async def put(self, name: str, data: Data) -> None:
@@ -146,12 +161,38 @@ class AzureStore:
             except ObjectStoreUnavailable:
                 raise
             except ObjectStoreError:  # obstore reports only the first error
-                failed |= await delete_each(batch, lambda name: self._delete(name, [name]))
+                failed |= await delete_each(batch, self._delete_one)
         return failed
 
     async def _delete(self, label: str, names: Sequence[str]) -> None:
         keys = [self.key_of(name) for name in names]
         await self._ask("delete", label, lambda client: client.delete_async(keys))
+
+    async def _delete_one(self, name: str) -> None:
+        """Delete an object. obstore sends a batch even for one, which some gateways refuse."""
+        try:
+            await self._delete(name, [name])
+        except (ObjectMissing, ObjectStoreUnavailable):
+            raise
+        except ObjectStoreError:
+            await self._ask("delete", name, partial(self._delete_blob, self.key_of(name)))
+
+    async def _delete_blob(self, key: str, client: _Obstore) -> None:
+        from nokv.objects.s3.presigned_client import HttpClient
+
+        if signature := self._credentials.get("sas_key"):
+            url = f"{self._endpoint}/{self._container}/{key}?{signature.removeprefix('?')}"
+        else:
+            url = await importlib.import_module("obstore").sign_async(client, "DELETE", key, SIGNED)
+        async with self._opening:
+            if self._http is None:
+                self._http = await asyncio.to_thread(HttpClient, self._endpoint, reuse=False)
+        try:
+            answer = await self._http.send("DELETE", url, {}, unsized=True)
+        except OSError as error:
+            raise ObjectStoreUnavailable(f"delete {key}: {error}") from error
+        if answer.status >= 300:
+            raise Refused(parse_answer(answer.status, "", str(answer.body, errors="replace")))
 
     async def ensure_bucket(self) -> None:
         """Check that the container exists, and that its account has no real directories."""
@@ -181,6 +222,8 @@ class AzureStore:
     async def close(self) -> None:
         """Close the connections."""
         self._client, self._listings = None, Listings(self._prefix)
+        if self._http is not None:
+            await self._http.close()
 
     def key_of(self, name: str) -> str:
         """Return an object's name in the container."""
@@ -193,25 +236,48 @@ class AzureStore:
         client = self._client or await self._open()
         while True:
             self.requests += 1
+            used = self._credentials
             try:
                 with self._in_flight:
-                    return await request(client)
+                    result = await request(client)
             except ObjectStoreError:
                 raise
             except Exception as error:
                 typed = typed_error(operation, name, self._container, error)
-                if not isinstance(typed, ObjectStoreDenied) or await self._open() is client:
+                if not isinstance(typed, ObjectStoreDenied):
                     raise typed from error
-            client = self._client
+                client = await self._open()
+                if self._credentials == used:
+                    raise self._refusal(typed, error) from error
+            else:
+                self._has_worked = True
+                return result
+
+    def _refusal(self, denied: ObjectStoreDenied, error: Exception) -> ObjectStoreError:
+        """Return the error of a denial. If credentials have worked, a renewal may only be late."""
+        if not (self._has_worked and blames_credentials(error)):
+            return denied
+        if self._credentials.keys() <= {"credential_type"}:
+            self._client = None  # it would keep the identity's refused token
+        elif not self._is_from_file:
+            return denied
+        return ObjectStoreUnavailable(denied.message, hint=denied.hint)
 
     async def _open(self) -> _Obstore:
         """Return the client for the present credentials."""
         async with self._opening:
-            credentials = await asyncio.to_thread(read_credentials)
+            credentials = await asyncio.to_thread(self._read_credentials)
             if self._client is None or credentials != self._credentials:
                 self._client = await asyncio.to_thread(self._new_client, credentials)
                 self._credentials = credentials
             return self._client
+
+    def _read_credentials(self) -> dict[str, str]:
+        """Return them. Keep the last ones of a file, which may be empty while it is rewritten."""
+        if found := credentials_in_file(self._account):
+            self._is_from_file = True
+            return found
+        return self._credentials if self._is_from_file else read_credentials(self._account)
 
     def _new_client(self, credentials: dict[str, str]) -> _Obstore:
         import_obstore()
