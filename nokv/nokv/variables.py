@@ -8,8 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+ENDPOINT_ENV: Final = "NOKV_BUCKET_ENDPOINT"
+"""A client's own endpoint for the volume's bucket."""
 KEYS_ENV: Final = "NOKV_BUCKET_KEYS"
-"""Names such a file or folder, whose `KEY_VARIABLES` a process reads again while it runs."""
+"""Names a file or folder whose `KEY_VARIABLES` a process reads again while it runs."""
 KEY_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 AZURE_KEYS: Final = ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY")
 AZURE_SIGNATURES: Final = ("AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_KEY")

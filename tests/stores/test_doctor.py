@@ -215,3 +215,16 @@ def test_the_output_has_no_secret_that_a_server_repeats(doctor, mock):
 )
 def test_only_rules_that_match_the_volume_count(given, applies):
     assert lifecycle.applies({"Status": "Enabled", **given}, ["v/blocks/"]) == applies
+
+
+def test_the_rules_of_google_are_not_approved(mock, doctor, monkeypatch):
+    rule = b"<Rule><Action><Delete/></Action><Condition><Age>30</Age></Condition></Rule>"
+    answer = Answer(200, b"<LifecycleConfiguration>%b</LifecycleConfiguration>" % rule)
+    mock.rules.insert(0, lambda request: answer if "lifecycle" in request.query else None)
+    mock.buckets["my_bucket"] = mock.buckets["bucket"]
+    for module in "objects.s3.bucket_urls", "admin.store_checks":
+        monkeypatch.setattr(f"nokv.{module}.GOOGLE", mock.url)
+    found = doctor("gs://my_bucket/v", "")
+    levels = [one["level"] for name, one in found.items() if name.startswith(("life", "version"))]
+    assert levels == ["warning"] * 2
+    assert not any({"start-after", "continuation-token"} <= one.query.keys() for one in mock.seen)

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from nokv.types.values import Attr
-from nokv_fuse.values import Entry, Listed
+from nokv_fuse.values import PAGE_BYTES, Entry, Listed
 
 MAJOR: Final = 7
 MINOR: Final = 45
@@ -562,11 +562,11 @@ def encode_init(
         minor: version of the protocol.
         read_ahead: bytes that the kernel may read ahead.
         flags: the `InitFlag`s that both support.
-        write_bytes: the largest WRITE, a multiple of 4,096.
+        write_bytes: the largest WRITE, in whole pages.
         background: how many requests the kernel may send for no waiting program.
     """
     low, high = flags & 0xFFFFFFFF, flags >> 32
-    pages = write_bytes // 4096
+    pages = write_bytes // PAGE_BYTES
     congested = background * 3 // 4
     return _INIT.pack(
         MAJOR, minor, read_ahead, low, background, congested, write_bytes, 1, pages, 0, high

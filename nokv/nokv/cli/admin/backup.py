@@ -346,7 +346,7 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
     Raises:
         UsageError: no store is given, and no cluster can be asked.
     """
-    from nokv.objects.stores.open import open_store
+    from nokv.objects.stores.open import as_reached, open_store
 
     if options.store:
         return open_store(_store_named(options))
@@ -361,7 +361,7 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
         raise UsageError(message, hint=f"{hint}; or a cluster: --cluster") from None
     config = ClientConfig(deadline_s=options.timeout)
     async with connect(cluster, config=config, token=found_token(options)) as fs:
-        return open_store(fs.volume)
+        return open_store(as_reached(fs.volume))
 
 
 async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:

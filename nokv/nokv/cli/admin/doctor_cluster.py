@@ -389,12 +389,14 @@ async def check_store(cluster: str, token: str = "") -> Finding:
 
 async def _volume_store(volume: VolumeReply, patience_s: float = 0.0) -> Finding:
     from nokv.objects.retry import RetryPolicy
-    from nokv.objects.stores.open import open_store
+    from nokv.objects.stores.open import as_reached, open_store
 
     place = "/".join(part for part in (volume.endpoint.rstrip("/"), volume.bucket) if part)
     subject = f"{volume.kind} store {place}"
     try:
-        store = open_store(volume, RetryPolicy(deadline_s=REQUEST_S), kms_key=volume.kms_key or "")
+        store = open_store(
+            as_reached(volume), RetryPolicy(deadline_s=REQUEST_S), kms_key=volume.kms_key or ""
+        )
     except NokvError as error:
         return Finding("failure", subject, error.message, error.hint)
     try:

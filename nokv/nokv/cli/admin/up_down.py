@@ -65,7 +65,9 @@ ENDING_S: Final = 2.0
 """How long the last process of a stopped node may still hold its data directory."""
 SHIP_S: Final = 10.0
 """How long `down` waits for continuous backup."""
-STORE_FORMS: Final = "local:/directory, s3://bucket/prefix or az://container/prefix"
+STORE_FORMS: Final = (
+    "local:/directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix"
+)
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _started: Final[dict[tuple[Path, int], subprocess.Popen[bytes]]] = {}
@@ -102,6 +104,10 @@ def parse_store(text: str, endpoint: str = "", region: str = "") -> Store:
 
         account_of(endpoint := endpoint.strip().rstrip("/"))
         return Store("azure", check_container(bucket), endpoint, volume_prefix(prefix))
+    if text.startswith("gs://") and bucket:
+        from nokv.objects.s3.bucket_urls import GOOGLE
+
+        return Store("s3", bucket, endpoint or GOOGLE, prefix, region)
     if text.startswith("s3://") and bucket:
         from nokv.objects.s3.bucket_urls import with_bucket
         from nokv.objects.s3.settings import AwsSettings

@@ -14,7 +14,7 @@ from nokv import default_cluster
 from nokv.cli.arguments import add_flag, filled
 from nokv.errors import ConfigError, InvalidArgument, UsageError
 from nokv.user_folders import user_folder
-from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV
+from nokv.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
 
 if TYPE_CHECKING:
     from nokv.client.inner import Core
@@ -132,6 +132,7 @@ def _local_clusters(core: Core) -> list[Path]:
 
 async def find_destinations(core: Core, options: argparse.Namespace) -> Destinations:
     """Return the servers that the command may connect to."""
+    from nokv.objects.s3.bucket_urls import BUCKET_MARK, server_url, without_bucket
     from nokv.wire.address import parse_address
     from nokv_fuse.sandbox.destinations import HTTPS, Destinations
 
@@ -146,11 +147,13 @@ async def find_destinations(core: Core, options: argparse.Namespace) -> Destinat
         return [parse_address(one) for one in known | {node.address for node in core.router.nodes}]
 
     volume = core.volume
-    urls = [volume.endpoint, *map(os.environ.get, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"))]
+    names = ENDPOINT_ENV, "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"
+    urls = [volume.endpoint, *map(os.environ.get, names)]
+    urls += [server_url(volume.bucket, url, "") for url in urls if url and BUCKET_MARK in url]
     stores = []
     for url in filter(None, urls):
         with suppress(ValueError):
-            parts = urlsplit(url.strip())
+            parts = urlsplit(without_bucket(url.strip()))
             stores.append(
                 (parts.hostname or "", parts.port or (80 if parts.scheme == "http" else HTTPS))
             )

@@ -8,7 +8,7 @@ from contextlib import suppress
 from nokv.client.cluster.core import Core
 from nokv.errors import InvalidArgument, NotSupported, ObjectStoreError
 from nokv.objects.layout import PROBES_PREFIX
-from nokv.objects.stores.open import open_store
+from nokv.objects.stores.open import as_reached, open_store
 from nokv.types.encryption import SetKmsKey, kms_key_flaw
 from nokv.types.formats import KMS_FORMAT
 
@@ -28,7 +28,7 @@ async def set_kms_key(core: Core, key: str) -> None:
     first = await core.shards.core(0)
     if not await first.speaks(KMS_FORMAT):
         raise NotSupported("this cluster is too old for a KMS key", hint="upgrade all nodes")
-    store = open_store(core.volume, core.storage.retries, kms_key=key)
+    store = open_store(as_reached(core.volume), core.storage.retries, kms_key=key)
     name = PROBES_PREFIX + secrets.token_hex(16)
     try:
         await store.put(name, b"probe")

@@ -7,7 +7,7 @@ from typing import Final
 
 from nokv.client.cluster.core import Core
 from nokv.errors import InvalidArgument
-from nokv.objects.s3.bucket_urls import check_location, with_bucket
+from nokv.objects.s3.bucket_urls import GOOGLE, check_location, with_bucket
 from nokv.objects.s3.settings import AwsSettings
 from nokv.types.reads import VolumeReply
 from nokv.types.sources import Place, Source, key_flaw
@@ -23,13 +23,18 @@ def split_url(url: str) -> tuple[str, str]:
     """Return the bucket and the prefix of `s3://BUCKET/PREFIX`. Raises InvalidArgument."""
     scheme, _, rest = url.partition("://")
     bucket, _, prefix = rest.partition("/")
-    if scheme.lower() not in ("s3", "s3a") or not bucket:
+    if scheme.lower() not in ("s3", "s3a", "gs") or not bucket:
         message = "{!r} is not the URL of a bucket"
         raise InvalidArgument(message, url[:120], hint="write s3://bucket/prefix")
     prefix = prefix.removesuffix("/")
     if prefix and (flaw := key_flaw(prefix)):
         raise InvalidArgument("{!r} cannot be a prefix: {}", prefix[:120], flaw)
     return bucket, prefix
+
+
+def endpoint_of(url: str, given: str) -> str:
+    """Return the endpoint that an option or the scheme `gs://` names; empty if neither does."""
+    return given.strip() or GOOGLE * url.lower().startswith("gs://")
 
 
 def own_place(volume: VolumeReply) -> Place | None:
@@ -51,7 +56,7 @@ async def locate(core: Core, url: str, endpoint: str, region: str, profile: str)
     bucket, prefix = split_url(url)
     volume = core.volume
     settings = await asyncio.to_thread(AwsSettings, profile)
-    endpoint = endpoint.strip() or (settings.own_endpoint if profile else "")
+    endpoint = endpoint_of(url, endpoint) or (settings.own_endpoint if profile else "")
     if not endpoint and volume.kind == "s3":
         endpoint = volume.endpoint
         region = region or (volume.region if endpoint else "")

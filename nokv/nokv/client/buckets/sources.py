@@ -17,7 +17,7 @@ from nokv.client.buckets.find_foreign import foreign_uses, lies_in, places_of
 from nokv.client.buckets.import_listings import Listing, listing_of
 from nokv.client.buckets.import_tree import Filler, Totals, no_objects
 from nokv.client.buckets.importing import Imported, Refreshed
-from nokv.client.buckets.s3_urls import AWS, check_access, locate, own_place, split_url
+from nokv.client.buckets.s3_urls import AWS, check_access, endpoint_of, locate, own_place, split_url
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import AnyPath, Components, at, shown_path, split
@@ -329,7 +329,7 @@ class Sources(Part):
         """Return the source with a URL. Raises InvalidArgument if only an endpoint could decide."""
         place = split_url(url)
         found = [one for one in await self.list() if (one.bucket, one.prefix) == place]
-        if endpoint:
+        if endpoint_of(url, endpoint):
             number = (await locate(self._core, url, endpoint, "", "")).place.number
             found = [one for one in found if one.place.number == number]
         if len(found) > 1:

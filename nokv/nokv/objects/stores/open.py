@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec.structs import replace
+
 from nokv.errors import ConfigError
 from nokv.objects.interface import AskVolume
 from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
+from nokv.types.reads import VolumeReply
+from nokv.variables import ENDPOINT_ENV
 
 if TYPE_CHECKING:
     from nokv.objects.stores.azure import AzureStore
@@ -46,6 +50,14 @@ class Location(Protocol):
     def region(self) -> str:
         """The region of the bucket; "" for the client's default."""
         ...
+
+
+def as_reached(volume: VolumeReply) -> VolumeReply:
+    """Return a volume's record with the endpoint at which this client reaches its bucket."""
+    endpoint = os.environ.get(ENDPOINT_ENV, "").strip().rstrip("/")
+    if endpoint and not endpoint.startswith(("http://", "https://")):
+        raise ConfigError(f"{ENDPOINT_ENV} is not a URL", hint="write https://HOST")
+    return replace(volume, endpoint=endpoint) if endpoint else volume
 
 
 def open_store(

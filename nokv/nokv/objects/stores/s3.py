@@ -301,7 +301,7 @@ class S3Store(S3Client):
             yield rows
             if not token:
                 return
-            query["continuation-token"] = token
+            query = {"prefix": prefix, "continuation-token": token}
 
     def _new_http(self) -> HttpClient:
         from nokv.objects.s3.presigned_client import HttpClient

@@ -95,7 +95,7 @@ def unsupported_format(one: Checkout) -> str:
     if not one.is_repository:
         return "the target has no valid one"
     if b"reftable" in one.entries:
-        return "its refs are in a reftable"
+        return "its refs are in a reftable (to change that: git refs migrate --ref-format=files)"
     return "it has alternates, or is a partial clone" * (one.has_alternates or one.is_partial_clone)
 
 
