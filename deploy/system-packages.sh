@@ -8,12 +8,13 @@
 #   system-packages.sh console   that Python, Chromium with a font, git, and npm, which fetches axe-core
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
 #   system-packages.sh hosts     that Python, and what builds and reaches Debian machines for tests
+#   system-packages.sh nginx     that Python, and an nginx with njs that is not started, for shared caches
 #   system-packages.sh promtool  that Python, and promtool, which tests the alerts
 #   system-packages.sh qemu      that Python, QEMU, and the keys that sign Debian's kernel
 #   system-packages.sh spark     that Python, Java, and Maven, which fetches Spark's client for S3
 #
 # As root on Debian or Ubuntu, what is missing is installed with apt-get. Elsewhere it is named; only
-# missing strace, Docker, promtool, tools for hosts and programs for tests other than stress-ng are no error.
+# missing strace, Docker, nginx, promtool, tools for hosts and programs for tests other than stress-ng are no error.
 set -eu
 
 usable() {
@@ -144,6 +145,13 @@ if [ "${1:-build}" = promtool ] && ! command -v promtool >/dev/null; then
     units=prometheus.service
     if ! can_install || ! install_stopped prometheus; then
         echo "Missing, so the alerts are not tested: promtool" >&2
+    fi
+fi
+
+if [ "${1:-build}" = nginx ] && [ ! -e /usr/lib/nginx/modules/ngx_http_js_module.so ]; then
+    units=nginx.service
+    if ! can_install || ! install_stopped nginx libnginx-mod-http-js; then
+        echo "Missing, so shared caches are not tested: nginx libnginx-mod-http-js" >&2
     fi
 fi
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from nokv.objects.cache.shared_settings import SharedCounts
+
 
 class Durations(Struct):
     """How long the requests of one kind took."""
@@ -101,3 +103,4 @@ class Stats(Struct, kw_only=True):
     """None if the mount never starts any."""
     version: str = ""
     """Of the serving process; empty for 0.4.0 and older."""
+    shared_cache: SharedCounts | None = None

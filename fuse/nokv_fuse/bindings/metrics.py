@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nokv.monitoring.exposition import LATENCY_BOUNDS_S, Exposition, Histogram
 from nokv.monitoring.http import PROMETHEUS, Answer
+from nokv.objects.cache.shared_settings import SharedCounts
 from nokv.objects.interface import Data
 from nokv.wire.clients import VERSION
 from nokv_fuse.filesystem import Filesystem
@@ -105,7 +106,7 @@ class Metrics:
         out.counters("nokv_mount_errors_total", "Failed requests.", "errno", errors)
         cache = now.cache or CacheStats("", 0, 0, 0, 0, 0, "")
         journal = now.write_back or WriteBackStats(0, 0, 0, 0, is_held=False, failure="")
-        readers = now.readers or ReaderStats(0)
+        readers, shared = now.readers or ReaderStats(0), now.shared_cache or SharedCounts()
         for name, text, total in (
             ("read_bytes", "Bytes sent to the kernel.", now.read_bytes),
             ("written_bytes", "Bytes received from the kernel.", now.written_bytes),
@@ -115,6 +116,12 @@ class Metrics:
             ("cache_hits", "Reads that the disk cache answered.", cache.hits),
             ("cache_hit_bytes", "Bytes of those reads.", cache.hit_bytes),
             ("cache_misses", "Reads that the disk cache could not answer.", cache.misses),
+            ("shared_cache_hits", "Reads that a shared cache had.", shared.hits),
+            ("shared_cache_hit_bytes", "Bytes of those reads.", shared.hit_bytes),
+            ("shared_cache_misses", "Reads for which it fetched an object.", shared.misses),
+            ("shared_cache_bypassed", "Reads that went to the bucket instead.", shared.bypassed),
+            ("shared_cache_refills", "Damaged answers that it has repaired.", shared.refills),
+            ("shared_cache_failures", "Times that it could not be used.", shared.failures),
             ("metadata_hits", "Reads that delegated directories answered.", now.metadata_hits),
             ("write_back_batches", "Batches that write-back has committed.", journal.batches),
             ("write_back_recalls", "Recalls of the write delegation.", journal.recalls),

@@ -48,6 +48,7 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
             store_error=core.storage.outcomes.error,
             damaged_reads=core.storage.outcomes.damaged,
             cache=cache,
+            shared_cache=core.storage.shared_counts if core.storage.shared_settings else None,
             delegations=delegations,
             metadata_hits=hits,
         )

@@ -61,13 +61,16 @@ class Job(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
 
 
 class Counts(Struct, array_like=True):
-    """A reader's requests to the disk cache and the store, since its start."""
+    """A reader's requests to the caches and the store, since its start."""
 
     hits: int = 0
     hit_bytes: int = 0
     misses: int = 0
     attempts: int = 0
     failures: int = 0
+    shared_hits: int = 0
+    shared_hit_bytes: int = 0
+    shared_misses: int = 0
 
 
 class Report(Struct, array_like=True):

@@ -257,6 +257,11 @@ class Pool:
         stats.readers = replace(self._stats, processes=processes, memory_bytes=memory_bytes)
         stats.store_attempts += counts.attempts
         stats.store_failures += counts.failures
+        if (shared := stats.shared_cache) is not None:
+            stats.shared_cache = shared = replace(shared)
+            shared.hits += counts.shared_hits
+            shared.hit_bytes += counts.shared_hit_bytes
+            shared.misses += counts.shared_misses
         if (cache := stats.cache) is not None:
             cache.hits += counts.hits
             cache.hit_bytes += counts.hit_bytes

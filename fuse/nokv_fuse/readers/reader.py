@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
@@ -26,12 +27,13 @@ from nokv.default_cache import is_suitable
 from nokv.errors import ObjectMissing
 from nokv.objects.cache.disk import QUEUE_BYTES, CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
+from nokv.objects.cache.shared_settings import SharedCounts, find_shared
 from nokv.objects.interface import Data, ObjectStore
 from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.retry import Outcomes
 from nokv.objects.stores.memory import MemoryStore
-from nokv.objects.stores.open import open_store
-from nokv.objects.transfer.read import Chunks, PackedBody, Reader
+from nokv.objects.stores.open import as_reached, open_store
+from nokv.objects.transfer.read import Chunks, PackedBody, Reader, Shared
 from nokv.objects.volume_marker import await_volume
 from nokv.types.values import StoredChunk, StoredExtent
 from nokv_fuse.files.memory import reuse_blocks
@@ -65,7 +67,14 @@ class Worker:
         self._outcomes = Outcomes()
         self._store: ObjectStore = MemoryStore()
         if setup.uses_store:
-            self._store = open_store(setup.volume, outcomes=self._outcomes)
+            self._store = open_store(as_reached(setup.volume), outcomes=self._outcomes)
+        self._shared_counts = SharedCounts()
+        self._shared_of: Callable[[int], Shared | None] = lambda _: None
+        if setup.uses_store and (settings := find_shared()):
+            from nokv.objects.transfer.shared_cache import SharedCaches, SharedReads
+
+            caches = SharedCaches(settings, self._shared_counts)
+            self._shared_of = partial(SharedReads, caches, store=self._store)
         cache_dir = os.fsdecode(setup.cache_dir)
         check = is_suitable if setup.is_default_cache else None
         self._disk = DiskCache(CacheSettings(cache_dir, None), check) if cache_dir else None
@@ -136,6 +145,7 @@ class Worker:
             budget=self._budget,
             cache=self._recent,
             disk=self._disk,
+            shared=self._shared_of(shard),
         )
         return reader
 
@@ -192,7 +202,10 @@ class Worker:
         if (disk := self._disk) is not None:
             reads = disk.hits, disk.hit_bytes, disk.misses
             report.cache = disk.folder.usage.used_bytes, disk.error
-        report.counts = Counts(*reads, self._outcomes.attempts, self._outcomes.failures)
+        store, shared = self._outcomes, self._shared_counts
+        report.counts = Counts(
+            *reads, store.attempts, store.failures, shared.hits, shared.hit_bytes, shared.misses
+        )
         with suppress(ConnectionError):  # `_receive` finds the end too
             self._server.send(_encode(report))
 

@@ -43,7 +43,7 @@ class Minted(NamedTuple):
     cert: Path
     key: Path
     identity: Identity | None
-    """None for the authority."""
+    """None for the authority and for caches."""
     expires: dt.datetime
 
 
@@ -99,6 +99,17 @@ def make_client(folder: Path, name: str, days: int = LEAF_DAYS) -> Minted:
     return _sign(folder, "client", name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
 
+def make_cache(folder: Path, hosts: Sequence[str], days: int = LEAF_DAYS) -> Minted:
+    """Create a shared cache's certificate in the subfolder `caches`. Raises like `make_node`.
+
+    Caches have their own authority, because clients send tokens to servers of the cluster's.
+    """
+    names, folder = [_host(host) for host in hosts], folder / "caches"
+    if not (folder / "ca.crt").exists():
+        make_authority(folder, "caches")
+    return _sign(folder, "cache", hosts[0], names, [ExtendedKeyUsageOID.SERVER_AUTH], days)
+
+
 def days_left(pem: bytes, now: dt.datetime) -> int:
     """Return the whole days until a certificate expires; 0 if the bytes are no certificate."""
     try:
@@ -133,7 +144,10 @@ def _sign(
     if not_after > ca.not_valid_after_utc:
         left = (ca.not_valid_after_utc - not_before - _EARLIER).days
         raise ConfigError(f"{days} days are too long", hint=f"the authority expires in {left} days")
-    identity = Identity(cluster, "node" if kind == "node" else "client", name)
+    identity = None
+    if kind != "cache":
+        identity = Identity(cluster, "node" if kind == "node" else "client", name)
+        names = [x509.UniformResourceIdentifier(identity.uri), *names]
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = (
         x509.CertificateBuilder()
@@ -146,10 +160,7 @@ def _sign(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(
-            x509.SubjectAlternativeName([x509.UniformResourceIdentifier(identity.uri), *names]),
-            critical=False,
-        )
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False

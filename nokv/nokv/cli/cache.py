@@ -1,4 +1,4 @@
-"""`nokv warm` and `nokv cache`: fill, show and clear the cache on this machine's disk."""
+"""`nokv warm` and `nokv cache`: fill, show and clear caches."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import os
 from typing import TYPE_CHECKING
 
-from nokv.cli import output
+from nokv.cli import output, shared_cache
 from nokv.cli.arguments import add_action, add_at, add_cache_options, add_flag, set_command
 from nokv.cli.connection import default_cache_of, with_reader
 from nokv.cli.error_output import complain
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 def add_warm(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv warm`."""
-    parser.epilog = "The cache evicts its oldest contents for them, and refuses what cannot fit."
+    parser.epilog = (
+        "The cache evicts its oldest contents for them, and refuses what cannot fit. With"
+        " NOKV_SHARED_CACHE, it fills those caches, and a disk cache only if you name one."
+    )
     add_path(parser, "paths", READ, "a file, or a directory with all below it", "+")
     add_at(parser)
     add_cache_options(parser)
@@ -31,8 +34,9 @@ def add_warm(parser: argparse.ArgumentParser) -> None:
 
 def _warm_cache(options: argparse.Namespace) -> int:
     from nokv.default_cache import use_default
+    from nokv.objects.cache.shared_settings import find_shared
 
-    cache = default_cache_of(options)
+    cache = None if find_shared() else default_cache_of(options)
     return with_reader(_warm, lambda fs: use_default(fs.core, cache))(options)
 
 
@@ -56,7 +60,7 @@ async def _warm(fs: ReadHandle, options: argparse.Namespace) -> int:
 
 
 def add_cache(parser: argparse.ArgumentParser) -> None:
-    """Add the actions of `nokv cache`. They need no cluster."""
+    """Add the actions of `nokv cache`."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     status = add_action(
         actions, "status", "show size and hits of your cache; --cache-size changes its limit"
@@ -67,6 +71,7 @@ def add_cache(parser: argparse.ArgumentParser) -> None:
     clear = add_action(actions, "clear", "delete the contents of your cache, also while it is used")
     add_cache_options(clear)
     clear.set_defaults(run=_clear)
+    shared_cache.add_actions(actions)
 
 
 def _folder(options: argparse.Namespace) -> CacheFolder:

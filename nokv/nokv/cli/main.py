@@ -148,8 +148,8 @@ GROUPS: Final = {
         ),
         "umount": Command("nokv.cli.mount.mount", "unmount a directory after everything is stored"),
         "stats": Command("nokv.cli.mount.stats", "show the operations and throughput of a mount"),
-        "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
-        "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
+        "warm": Command("nokv.cli.cache", "fetch files into the disk cache, or the shared one"),
+        "cache": Command("nokv.cli.cache", "show or clear the disk cache, or serve a shared one"),
     },
     "search and agents": {
         "grep": Command("nokv.cli.agent.grep_resolve", "search the contents of files"),

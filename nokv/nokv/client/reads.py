@@ -666,7 +666,7 @@ class ReadHandle:
         progress: Progress | None = None,
         onerror: OnError | None = None,
     ) -> None:
-        """Fetch files or whole directories into the [disk cache](../guides/caches.md).
+        """Fetch files or whole directories into the client's [caches](../guides/caches.md).
 
         The cache evicts its oldest contents to make room. Symbolic links in the directories are not
         followed.
@@ -678,8 +678,9 @@ class ReadHandle:
             onerror: as in `walk`, also for each file below that the caller may not read.
 
         Raises:
-            ConfigError: the client has no disk cache, or cannot use its folder.
-            NoSpace: the files do not fit the cache.
+            ConfigError: the client has no disk cache and no shared one, or cannot use its folder.
+            NoSpace: the files do not fit the disk cache.
+            Unavailable: a shared cache has failed.
         """
         files = self._files_of(texts(paths), onerror)
         skip = partial(report_skipped, onerror=onerror)

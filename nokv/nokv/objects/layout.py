@@ -28,6 +28,9 @@ BLOCKS_PREFIX = "blocks/"
 
 VOLUME_OBJECT = "volume.json"
 
+CACHE_KEY_OBJECT = "cache.key"
+"""Signs the passes for shared caches. The first cache creates it."""
+
 STREAMS_PREFIX = "streams/"
 """Has the continuous backups."""
 

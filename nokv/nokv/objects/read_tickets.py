@@ -4,6 +4,8 @@ A shard gives a token one for each extent of a map that the token may read. It i
 signer of any node can check it without the state. It travels in the `data` of its extent, which is
 otherwise empty for an object, so everything that keeps a map keeps its tickets. A foreign extent
 has it in its `ForeignObject`.
+
+Each token has its own key for these MACs. A shared cache finds it in a pass (`cache/passes.py`).
 """
 
 from __future__ import annotations
@@ -28,18 +30,28 @@ class Sealer:
 
     def __init__(self, secret: str) -> None:
         key = hashlib.sha256(b"nokv tickets\0" + secret.encode()).digest()
+        self._key = key
         self._mac = hashlib.blake2b(key=key, digest_size=16)
         self._foreign_mac = hashlib.blake2b(key=key, digest_size=16, person=b"foreign")
 
-    def sealed(self, token: int, shard: int, chunk: StoredChunk) -> StoredChunk:
-        """Return a chunk with a ticket in each extent of an object, own or foreign."""
+    def key_of(self, token: int) -> bytes:
+        """Return the key of a token's tickets, which the token must never learn."""
+        return hashlib.blake2b(b"%d" % token, key=self._key, digest_size=32, person=b"key").digest()
+
+    def sealed(
+        self, token: int, shard: int, chunk: StoredChunk, *, is_old: bool = False
+    ) -> StoredChunk:
+        """Return a chunk with a ticket in each extent of an object, own or foreign.
+
+        `is_old`: in the form that the signers of 0.4.0 accept, and shared caches do not.
+        """
         if chunk.is_inline:
             return chunk
-        extents = list(chunk.extents)
+        extents, seal_of = list(chunk.extents), self._old_seal if is_old else self._seal
         for index, one in enumerate(extents):
             if one.object >= 0:
                 start, found = one.object_offset, chunk.objects[one.object]
-                seal = self._seal(token, shard, found, start, one.length)
+                seal = seal_of(token, shard, found, start, one.length)
                 extents[index] = StoredExtent(
                     one.offset, one.length, one.object, start, one.born, seal
                 )
@@ -51,11 +63,12 @@ class Sealer:
 
     def is_valid(self, token: int, shard: int, found: StoredObject, ticket: Ticket) -> bool:
         """Return whether a shard has given this ticket to the token."""
+        given = token, shard, found, ticket.offset, ticket.length
+        seals = (one(*given) for one in (self._seal, self._old_seal))
         try:
-            seal = self._seal(token, shard, found, ticket.offset, ticket.length)
+            return any(hmac.compare_digest(one, ticket.seal) for one in seals)
         except struct.error:
             return False
-        return hmac.compare_digest(seal, ticket.seal)
 
     def covers(self, token: int, found: ForeignObject, offset: int, length: int) -> bool:
         """Return whether the seal in a foreign object is the token's ticket for this extent."""
@@ -68,11 +81,27 @@ class Sealer:
         return mac.digest()
 
     def _seal(self, token: int, shard: int, found: StoredObject, offset: int, length: int) -> bytes:
-        # With a length and checksums of its choice, a token could guess other bytes one by one.
+        return seal_range(self.key_of(token), shard, found, offset, length)
+
+    def _old_seal(
+        self, token: int, shard: int, found: StoredObject, offset: int, length: int
+    ) -> bytes:
         name = found.session, found.upload, found.chunk, found.block, found.piece
         mac = self._mac.copy()
         mac.update(_SEALED.pack(token, shard, *name, found.length, offset, length) + found.sums)
         return mac.digest()
+
+
+def seal_range(key: bytes, shard: int, found: StoredObject, offset: int, length: int) -> bytes:
+    """Return the seal of a ticket, as `nokv/cache_server/access.js` checks it."""
+    upload = f"{shard:04x}-{found.session:016x}/{found.upload:016x}"
+    name = f"{upload}/{found.chunk:08x}/{found.block:04x}.{found.piece:04x}"
+    return hmac.digest(key, f"{name} {offset}:{length} {shape_of(found)}".encode(), "sha256")[:16]
+
+
+def shape_of(found: StoredObject) -> str:
+    """Return an object's length and checksums. If a token chose them, it could guess bytes."""
+    return f"{found.length}:{found.sums.hex()}"
 
 
 def ticket_of(extent: StoredExtent) -> tuple[Ticket, ...]:

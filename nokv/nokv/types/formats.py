@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 28
+STATE_FORMAT: Final = 29
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -254,6 +254,9 @@ NAME_LEASES_FORMAT: Final = 28
 
 HISTORY_FORMAT: Final = 28
 """From this format on, a shard can keep its recent states without a snapshot."""
+
+SHARED_CACHE_FORMAT: Final = 29
+"""From this format on, a shared cache can check tickets, and signers give passes for it."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

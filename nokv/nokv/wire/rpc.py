@@ -304,6 +304,13 @@ class SignReads(Strict, frozen=True, tag=180):
     """At most SIGNED_READS_MAX, with TICKETS_MAX tickets together."""
 
 
+class GetCachePass(Strict, frozen=True, tag=250):
+    """Ask a signer for a pass to shared caches, from SHARED_CACHE_FORMAT on. Reply: CachePass."""
+
+
+SignerRequest = OpenStore | GetObject | GetForeign | SignReads | PutObject | GetCachePass
+
+
 class GetStream(Strict, frozen=True, tag=26):
     """Return the progress of continuous backup, from state format 21 on. Reply: StreamStatus."""
 
@@ -379,6 +386,7 @@ RequestBody = (
     | PutObject
     | GetForeign
     | SignReads
+    | GetCachePass
     | GetStream
     | ReportStream
     | ReadLog
@@ -685,6 +693,13 @@ class SignedReads(Lenient, frozen=True, tag=180):
     """None: send this read by itself, to get its bytes or its error."""
 
 
+class CachePass(Lenient, frozen=True, tag=250):
+    """Proves to shared caches that a token is alive (`nokv.objects.cache.passes`)."""
+
+    text: str
+    life_s: int
+
+
 class StoreReply(Lenient, frozen=True, tag=22):
     """How a client with a token reaches the store."""
 
@@ -767,6 +782,7 @@ ResponseBody = (
     | StoreReply
     | ObjectReply
     | SignedReads
+    | CachePass
     | StreamStatus
     | LogPage
     | ImageOpened

@@ -127,6 +127,14 @@ def authorities_expire_s(path: str) -> float:
 
 def certificate_expires_s(cert: str, key: str) -> float:
     """Return when a certificate of any authority expires or has expired; inf if it is unusable."""
+    with suppress(OSError):
+        if found := certificate_in(cert, key):
+            return chain_expires_s(found, cert)
+    return math.inf
+
+
+def certificate_in(cert: str, key: str) -> Mapping[str, Any]:
+    """Return the fields of a certificate of any authority; empty if it is unusable."""
     files = TlsFiles(cert, cert, key)
     for of_client in (True, False):  # it may be valid for only one side
         with suppress(OSError):
@@ -134,8 +142,8 @@ def certificate_expires_s(cert: str, key: str) -> float:
             checking, trusting = (server, client) if of_client else (client, server)
             checking.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
             trusting.verify_mode = ssl.CERT_NONE
-            return chain_expires_s(shake_hands(server, client, of_client=of_client), cert)
-    return math.inf
+            return shake_hands(server, client, of_client=of_client)
+    return {}
 
 
 def expiry_warning(expires_s: float) -> str:

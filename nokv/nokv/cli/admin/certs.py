@@ -43,8 +43,11 @@ def add_certs(parser: argparse.ArgumentParser) -> None:
     client = add_action(actions, "client", "create the certificate of a client")
     client.add_argument("name", metavar="NAME", help="the name of the person or program")
     client.set_defaults(run=_client)
+    cache = add_action(actions, "cache", "create the certificate of a shared cache")
+    cache.add_argument("hosts", nargs="+", metavar="HOST", help="its name in NOKV_SHARED_CACHE")
+    cache.set_defaults(run=_cache)
     certs_revoke.add_actions(actions)
-    for action in (init, node, client):
+    for action in (init, node, client, cache):
         action.add_argument(
             "--dir",
             type=Path,
@@ -111,8 +114,18 @@ def _client(options: argparse.Namespace) -> int:
     return 0
 
 
-def _print_result(made: Minted) -> None:
-    who = made.identity.uri if made.identity is not None else "the authority"
+def _cache(options: argparse.Namespace) -> int:
+    from nokv.admin import certs
+
+    made = certs.make_cache(options.dir, options.hosts, _days(options, certs.LEAF_DAYS))
+    _print_result(made, "a shared cache")
+    print("set this for its clients, with the path on their machines:\n")
+    print(f"export NOKV_SHARED_CACHE_CA={quoted(str(made.ca.absolute()))}")
+    return 0
+
+
+def _print_result(made: Minted, other: str = "the authority") -> None:
+    who = made.identity.uri if made.identity is not None else other
     print(f"wrote {made.cert} and {made.key}: {who}, valid until {made.expires:%Y-%m-%d}")
 
 

@@ -194,6 +194,11 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         cached = f"{output.size(cache.used_bytes)} of {output.size(cache.limit_bytes)}, "
         cached += hits_text(cache.hits, cache.hit_bytes, cache.misses)
         cached += f"; {output.shown(cache.error)}" if cache.error else ""
+    shared = "off"
+    if (reads := now.shared_cache) is not None:
+        shared = hits_text(reads.hits, reads.hit_bytes, reads.misses)
+        shared += f", {reads.bypassed} bypassed, {output.plural(reads.failures, 'failure')}"
+        shared += reads.error and f", the last one: {output.shown(reads.error)}"
     metadata = "off"
     if now.delegations is not None:
         metadata = f"{now.delegations:,} directories, {output.plural(now.metadata_hits, 'hit')}"
@@ -209,6 +214,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("cluster", cluster),
         ("object store", store),
         ("disk cache", cached),
+        ("shared cache", shared),
         ("metadata cache", metadata),
         ("write-back", _write_back_text(now.write_back)),
         ("readers", _readers_text(now)),

@@ -25,6 +25,7 @@ from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     Forbidden,
     NotLeader,
+    NotSupported,
     ObjectCorrupt,
     ObjectStoreDenied,
     ObjectStoreError,
@@ -38,13 +39,14 @@ from nokv.objects.retry import RetryingStore
 from nokv.objects.s3.bucket_urls import is_protected
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Part
-from nokv.types.formats import SIGN_READS_FORMAT
+from nokv.types.formats import SHARED_CACHE_FORMAT, SIGN_READS_FORMAT
 from nokv.types.sources import decode_foreign
-from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
+    CachePass,
+    GetCachePass,
     GetForeign,
     GetObject,
     ObjectReply,
@@ -268,7 +270,7 @@ class SignedStore:
             read = GetForeign(foreign, found.extent, found.start + offset, length)
             return self._batches.announce(read)
         shard = self._router.shard
-        return self._batches.announce(GetObject(shard, found, offset, length, _tickets_in(part)))
+        return self._batches.announce(GetObject(shard, found, offset, length, part.needed_tickets))
 
     async def get_part(self, name: str, part: Part) -> Data:
         """Return bytes of an object. Zeros replace those without a ticket.
@@ -277,7 +279,7 @@ class SignedStore:
         """
         found, offset, length = part.object, part.offset, part.length
         assert isinstance(found, StoredObject)
-        request = self._router.shard, found, offset, length, _tickets_in(part)
+        request = self._router.shard, found, offset, length, part.needed_tickets
         is_proxied = part.is_masked or not self._may_go_direct()
         timeout_s = PROXY_S if is_proxied else READ_ATTEMPT_S
         reply = await self._ask(GetObject(*request, is_proxied), timeout_s)
@@ -290,6 +292,13 @@ class SignedStore:
         if part.is_masked and sums_of(reply.data) != reply.sums:
             raise ObjectCorrupt(f"get {name}: the bytes changed on their way from the node")
         return reply.data
+
+    async def get_pass(self) -> tuple[str, int]:
+        """Return a pass for the shared caches, and its life in seconds."""
+        if self._router.format < SHARED_CACHE_FORMAT:
+            raise NotSupported("the nodes are too old", hint="upgrade all nodes")
+        reply = expect(await self._link.call(GetCachePass(), PROXY_S), CachePass)
+        return reply.text, reply.life_s
 
     async def get_piece(self, piece: Piece, offset: int, length: int) -> Data:
         """Return bytes of a foreign object, as they were imported."""
@@ -414,12 +423,6 @@ class RetryingSignedStore(RetryingStore):
         """Return bytes of a foreign object."""
         get = partial(self.inner.get_piece, piece, offset, length)
         return await self._retry("get", "an imported object", get, length)
-
-
-def _tickets_in(part: Part) -> tuple[Ticket, ...]:
-    return tuple(
-        one for one in part.tickets if -one.length < one.offset - part.offset < part.length
-    )
 
 
 def _http_client(url: str, authorities: bytes) -> HttpClient:

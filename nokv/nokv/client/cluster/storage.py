@@ -10,11 +10,12 @@ from nokv.client.cluster.node_routing import PATIENCE_S, Router, waiting_log
 from nokv.objects.cache.disk import CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
 from nokv.objects.cache.prefetched import Prefetched
+from nokv.objects.cache.shared_settings import SharedCounts, find_shared
 from nokv.objects.external.import_source import LoadSources, Sources
 from nokv.objects.interface import AskVolume, Data, ObjectStore
 from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.retry import Outcomes, RetryPolicy
-from nokv.objects.stores.open import open_store
+from nokv.objects.stores.open import as_reached, open_store
 from nokv.objects.transfer.foreign_pieces import GetPiece, Piece
 from nokv.objects.transfer.hedging import Hedging
 from nokv.objects.transfer.read import Announce, GetPart
@@ -25,6 +26,7 @@ from nokv.types.sources import Source, decode_foreign
 
 if TYPE_CHECKING:
     from nokv.client.cluster.presigned_store import RetryingSignedStore
+    from nokv.objects.transfer.shared_cache import SharedCaches, SharedReads
 
 CLAIM_S: Final = 10.0
 """A new cluster marks its object store within seconds. Clients wait this long for it."""
@@ -57,6 +59,9 @@ class Storage:
         self.hedging: Final = Hedging()
         self.disk = DiskCache(disk) if disk and disk.directory else None
         """Before the first use of the store, a mount may set the default cache."""
+        self.shared_settings: Final = find_shared() if given is None else None
+        self.shared_counts: Final = SharedCounts()
+        self._shared: SharedCaches | None = None
         self._given = given
         self._store: ObjectStore | None = None
         self._signed: dict[Router, RetryingSignedStore] = {}
@@ -90,6 +95,18 @@ class Storage:
                         raise
                     self._signed[router] = store
         return self._signed[router]
+
+    async def shared(self, router: Router, store: ObjectStore) -> SharedReads | None:
+        """Return how a shard's objects are read from shared caches; None without any."""
+        if (settings := self.shared_settings) is None:
+            return None
+        from nokv.objects.transfer.shared_cache import SharedCaches, SharedReads
+
+        async with self._opening:
+            if self._shared is None:
+                self._shared = await asyncio.to_thread(SharedCaches, settings, self.shared_counts)
+        get_pass = self._signed[router].inner.get_pass if router in self._signed else None
+        return SharedReads(self._shared, router.shard, store, get_pass)
 
     def get_part(self, router: Router) -> GetPart | None:
         """Return how a token reads, after `signed_store`; None if the client has a store."""
@@ -129,7 +146,11 @@ class Storage:
                     if self.disk is not None:
                         await self.disk.open()
                     store = self._given or open_store(
-                        volume, self.retries, self.outcomes, kms_key=volume.kms_key or "", ask=ask
+                        as_reached(volume),
+                        self.retries,
+                        self.outcomes,
+                        kms_key=volume.kms_key or "",
+                        ask=ask,
                     )
                     waiting = asyncio.get_running_loop().call_later(
                         PATIENCE_S, waiting_log.info, "waiting for the object store"
@@ -147,8 +168,10 @@ class Storage:
         return self._store
 
     async def close(self) -> None:
-        """Close the disk cache, and the store unless the caller gave it."""
+        """Close the caches, and the store unless the caller gave it."""
         if self.disk is not None:
             await self.disk.close()
+        if self._shared is not None:
+            await self._shared.close()
         if self._store is not None and self._given is None:
             await self._store.close()

@@ -1,7 +1,8 @@
-"""Fill the disk cache with files: find all their objects, check that they fit, then fetch them."""
+"""Fill the caches with files: find all their objects, check that they fit, then fetch them."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, closing
@@ -103,11 +104,11 @@ async def warm(
     on_start: Callable[[int, int], object] | None,
     progress: Callable[[int], None] | None,
 ) -> None:
-    """Put files into the disk cache; see `ReadHandle.warm`."""
+    """Put files into the caches; see `ReadHandle.warm`."""
     disk = core.storage.disk
-    if disk is None:
+    if disk is None and core.storage.shared_settings is None:
         raise no_cache()
-    limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes
+    limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes if disk else math.inf
     with scratch_errors(), closing(Wanted()) as wanted:
         count = 0
         async for path, shard, chunks in _maps(core, files, locate, skip):
@@ -115,10 +116,12 @@ async def warm(
             report_count("listing files", count)
             for index in chunks:
                 for fetch in plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES).fetches:
-                    wanted.add(shard, fetch, str(path))
+                    if disk is not None or isinstance(fetch.object, StoredObject):
+                        wanted.add(shard, fetch, str(path))
             if wanted.disk_bytes > limit_bytes:
                 break
-        await disk.in_turn(partial(disk.folder.check_fit, wanted.disk_bytes))
+        if disk is not None:
+            await disk.in_turn(partial(disk.folder.check_fit, wanted.disk_bytes))
         if on_start is not None:
             on_start(count, wanted.n_bytes)
         await _fetch(core, wanted, locate, skip, progress)

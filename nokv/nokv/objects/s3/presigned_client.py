@@ -95,14 +95,25 @@ class HttpClient:
         url: any URL of the server.
         authorities: further certificates to trust, as PEM.
         reuse: whether a connection serves several requests.
+        timeout: None: only for the start of a connection. A body that stalls is returned in part.
+        uses_proxy: whether the variables for proxies apply.
     """
 
     _session: aiohttp.ClientSession | None = None
 
-    def __init__(self, url: str, authorities: bytes = b"", *, reuse: bool = True) -> None:
+    def __init__(
+        self,
+        url: str,
+        authorities: bytes = b"",
+        *,
+        reuse: bool = True,
+        timeout: aiohttp.ClientTimeout | None = None,
+        uses_proxy: bool = True,
+    ) -> None:
+        self._timeout = timeout or aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S)
         self._reuse = reuse
         self._tls = tls_context(authorities) if url.startswith("https:") else None
-        self._proxy_for = lru_cache(proxy_for)
+        self._proxy_for = lru_cache(proxy_for if uses_proxy else lambda _: "")
         self._buffers = _Buffers()
         self._plain: dict[str, PlainRanges] = {}
         """By origin, once aiohttp has received a large range from there without TLS or proxy."""
@@ -125,7 +136,7 @@ class HttpClient:
         """
         self._session = self._session or aiohttp.ClientSession(
             connector=Connector(ssl=self._tls or True, limit=0, force_close=not self._reuse),
-            timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
+            timeout=self._timeout,
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type"),
             auto_decompress=False,
@@ -158,9 +169,10 @@ class HttpClient:
                     return Answer(answer.status, answer.headers, await _read_start(answer))
                 length, filled = answer.content_length or 0, 0
                 body = self._buffers.take(length if length <= OBJECT_BYTES_MAX else 0)
-                while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
-                    body[filled : filled + len(chunk)] = chunk
-                    filled += len(chunk)
+                with suppress(aiohttp.SocketTimeoutError):  # as for a cut file in nginx's cache
+                    while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
+                        body[filled : filled + len(chunk)] = chunk
+                        filled += len(chunk)
                 return Answer(answer.status, answer.headers, body[:filled])
         except aiohttp.ClientConnectorError as error:
             raise ConnectionError(str(error)) from None

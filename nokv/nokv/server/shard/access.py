@@ -48,6 +48,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.OpenStore: Sender.TOKEN,  # only the signer answers these four, and only for tokens
     rpc.GetObject: Sender.TOKEN,
     rpc.GetForeign: Sender.TOKEN,
+    rpc.GetCachePass: Sender.TOKEN,
     rpc.SignReads: Sender.TOKEN,
     rpc.PutObject: Sender.TOKEN,
     rpc.MakeDigest: Sender.CLIENT,

@@ -80,8 +80,6 @@ from nokv.wire.rpc import (
     RENEWAL_WAIT_S,
     CloseBackup,
     Consistency,
-    GetForeign,
-    GetObject,
     GetStream,
     Hello,
     HelloReply,
@@ -89,12 +87,10 @@ from nokv.wire.rpc import (
     NodeAddress,
     OpenBackup,
     OpenImage,
-    OpenStore,
     OpenWatch,
     PollRecalls,
     Pong,
     Propose,
-    PutObject,
     Query,
     QueryReply,
     ReadBackup,
@@ -108,7 +104,7 @@ from nokv.wire.rpc import (
     ResultsReply,
     Role,
     RunGc,
-    SignReads,
+    SignerRequest,
     Status,
     StatusReply,
     StreamUpkeep,
@@ -365,7 +361,7 @@ class Service:
             if leads and not self._duties.active:
                 raise NotReady("this node was just elected and is not ready to lead yet")
             self._membership.handle(call, body, leads=leads, leader=self.leader_address())
-        elif isinstance(body, OpenStore | GetObject | GetForeign | SignReads | PutObject):
+        elif isinstance(body, SignerRequest):
             raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
@@ -644,7 +640,8 @@ class Service:
             elif type(read) is Lookup and read.lease and self._duties.active:
                 value = self.name_leases.looked_up(read, value, call.connection)
             if (sealer := call.connection.sealer) is not None:
-                value = with_tickets(sealer, query.caller.token, self._shard, value)
+                token, state_format = query.caller.token, self._machine.format
+                value = with_tickets(sealer, token, self._shard, value, state_format)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
                 self.lock_waits.park(call, read, version, self._now_s())
             else:

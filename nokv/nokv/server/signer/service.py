@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakValueDictionary
 
 from nokv.errors import (
@@ -40,16 +40,18 @@ from nokv.types.tokens import NamedReply
 from nokv.wire.clients import ListClients
 from nokv.wire.rpc import (
     PROTOCOL,
+    CachePass,
+    GetCachePass,
     GetForeign,
     GetObject,
     Hello,
     HelloReply,
     ObjectReply,
-    OpenStore,
     PutObject,
     RequestBody,
     Role,
     SignedReads,
+    SignerRequest,
     SignReads,
     StoreReply,
 )
@@ -66,8 +68,6 @@ SWEEP_S: Final = 0.1
 """How often the work for requests that have ended is cancelled."""
 DRAIN_S: Final = 0.002
 """How often a connection with a full send buffer is checked."""
-
-_Request: TypeAlias = OpenStore | GetObject | GetForeign | SignReads | PutObject
 
 
 class SignerService:
@@ -119,7 +119,7 @@ class SignerService:
                 raise Forbidden("the signer serves only tokens")
             call.answer(self.clients.page(body, call.connection, self._admins.keyring.record))
             return
-        if not isinstance(body, _Request):
+        if not isinstance(body, SignerRequest):
             raise BadRequest(f"the signer does not answer {type(body).__name__}")
         work = self._answer(call, call.connection.caller.token, body)
         self._working[call] = task = asyncio.create_task(work)
@@ -138,7 +138,7 @@ class SignerService:
         loop = asyncio.get_running_loop()
         self._sweeper = loop.call_later(SWEEP_S, self._sweep) if self._working else None
 
-    async def _answer(self, call: Call, token: int, body: _Request) -> None:
+    async def _answer(self, call: Call, token: int, body: SignerRequest) -> None:
         try:
             await self._store.open()
             if isinstance(body, GetObject):
@@ -149,6 +149,8 @@ class SignerService:
                 await self._sign_reads(call, token, body)
             elif isinstance(body, PutObject):
                 call.answer(await self._put(token, body))
+            elif isinstance(body, GetCachePass):
+                call.answer(CachePass(*await self._store.passes.make(_sealer(call).key_of(token))))
             else:
                 call.answer(self._description())
         except NokvError as error:

@@ -17,6 +17,7 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
+from nokv.objects.cache.passes import Passes
 from nokv.objects.interface import Data
 from nokv.objects.layout import PROBES_PREFIX, verify
 from nokv.objects.retry import RetryingStore, RetryPolicy
@@ -61,6 +62,7 @@ class SignerStore:
         self._store = store
         self._volume = volume
         self._life_s = int(min(LIFE_S_MAX, grace_s / LIVES_IN_GRACE))
+        self.passes: Final = Passes(store, max(LIFE_S_MIN, self._life_s))
         self._opening: asyncio.Task[None] | None = None
         self._verdict: str | None = None
         """Why the node proxies although the store is S3, or empty; None before a probe."""

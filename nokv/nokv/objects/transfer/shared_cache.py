@@ -1,0 +1,212 @@
+"""The client of the caches that machines share (`nokv.cache_server`).
+
+It verifies each answer. If no cache has a right one, the caller reads the bucket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+from xxhash import xxh3_64_intdigest
+
+from nokv.errors import ConfigError, ObjectCorrupt, ObjectMissing, Unavailable
+from nokv.objects.cache.disk import Check
+from nokv.objects.cache.passes import KEY_BYTES, KEY_S, Passes
+from nokv.objects.cache.shared_settings import SharedCounts, SharedSettings
+from nokv.objects.interface import Data, ObjectStore
+from nokv.objects.read_tickets import seal_range, shape_of
+from nokv.objects.s3.presigned_client import Answer, HttpClient
+from nokv.objects.transfer.read import Part
+from nokv.types.tokens import Ticket
+from nokv.types.values import StoredObject
+
+log = logging.getLogger("nokv.client")
+
+SILENT_S: Final = 3.0
+SLOW_S: Final = 60.0
+"""A cache has failed if it sends nothing for SILENT_S, or needs SLOW_S for one answer."""
+SKIP_S: Final = 30.0
+"""How long a failed cache is skipped. Then one request tries it."""
+POLL_S: Final = 0.01
+POLL_MAX_S: Final = 0.2
+"""The pauses of a request whose object the cache is fetching for another one."""
+
+GetPass = Callable[[], Awaitable[tuple[str, int]]]
+
+
+class SharedCaches:
+    """The connections of one client. Create it in a thread, because it reads certificates."""
+
+    def __init__(self, settings: SharedSettings, counts: SharedCounts) -> None:
+        self.counts: Final = counts
+        self._settings = settings
+        self._copy = xxh3_64_intdigest(socket.gethostname().encode()) % settings.copies
+        self._skipped_until_s: dict[str, float] = {}
+        try:
+            trusted = Path(settings.authority).read_bytes() if settings.authority else b""
+            timeout = aiohttp.ClientTimeout(connect=SILENT_S, sock_read=SILENT_S)
+            self._http = HttpClient("https:", trusted, timeout=timeout, uses_proxy=False)
+        except (OSError, ValueError) as error:
+            message = f"{settings.authority} cannot be the authority of the shared cache: {error}"
+            raise ConfigError(message) from None
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._http.close()
+
+    def _ranked(self, name: str) -> list[str]:
+        """Return the caches in their order for an object. A new cache takes only its own share."""
+        addresses = self._settings.addresses
+        return sorted(addresses, key=lambda one: xxh3_64_intdigest(f"{one} {name}".encode()))
+
+    async def get(self, name: str, headers: dict[str, str], check: Check) -> Answer | None:
+        """Return the answer of the first cache that works."""
+        ranked, skipped = self._ranked(name), self._skipped_until_s
+        for address in ranked.pop(self._copy), *ranked:
+            if is_trial := address in skipped:
+                if time.monotonic() < skipped[address]:
+                    continue
+                skipped[address] = time.monotonic() + SKIP_S
+            try:
+                answer = await self._get_intact(f"https://{address}/{name}", headers, check)
+            except ObjectCorrupt:  # the bucket's object may be damaged too
+                break
+            except OSError as error:
+                if is_trial or address not in skipped:
+                    self.failed(f"{address}: {str(error) or 'no answer in time'}")
+                skipped[address] = time.monotonic() + SKIP_S
+            else:
+                if is_trial:
+                    skipped.pop(address, None)
+                return answer
+        return None
+
+    async def fill(self, name: str, headers: dict[str, str]) -> None:
+        """Let each cache that keeps a copy of an object fetch it."""
+        for address in self._ranked(name)[: self._settings.copies]:
+            try:
+                status = (await self._send(f"https://{address}/{name}", headers)).status
+            except OSError as error:
+                raise Unavailable(f"the shared cache {address} has failed: {error!r}") from None
+            if status != HTTPStatus.PARTIAL_CONTENT:
+                kind = ObjectMissing if status == HTTPStatus.NOT_FOUND else Unavailable
+                raise kind(f"the shared cache {address} answers {status} for {name}")
+
+    def failed(self, reason: str) -> None:
+        """Count a failure, and log each new reason."""
+        if reason != self.counts.error:
+            log.warning("reading without a shared cache: %s", reason)
+        self.counts.failures += 1
+        self.counts.error = reason
+
+    async def _get_intact(self, url: str, headers: dict[str, str], check: Check) -> Answer:
+        """Let the cache fetch the object again if its bytes are wrong or cut off."""
+        begun_s = time.monotonic()
+        try:
+            return _checked(await self._send(url, headers), check)
+        except (ObjectCorrupt, ConnectionError) as error:
+            if isinstance(error, ConnectionError) and time.monotonic() > begun_s + SILENT_S / 2:
+                raise
+            answer = _checked(await self._send(url, headers | {"x-refill": "1"}), check)
+        self.counts.refills += 1
+        return answer
+
+    async def _send(self, url: str, headers: dict[str, str]) -> Answer:
+        pause_s = POLL_S
+        async with asyncio.timeout(SLOW_S):
+            while True:
+                answer = await self._http.send("GET", url, headers)
+                if answer.status != HTTPStatus.TOO_EARLY:
+                    return answer
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, POLL_MAX_S)
+
+
+def _checked(answer: Answer, check: Check) -> Answer:
+    if answer.status == HTTPStatus.PARTIAL_CONTENT:
+        check(answer.body)
+    elif answer.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.SEE_OTHER):
+        raise ConnectionError(f"status {answer.status}")
+    return answer
+
+
+class SharedReads:
+    """Reads the objects of one shard. Without `get_pass`, it signs with the key in the store."""
+
+    def __init__(
+        self, caches: SharedCaches, shard: int, store: ObjectStore, get_pass: GetPass | None = None
+    ) -> None:
+        self._caches = caches
+        self._shard = shard
+        self._own_key = os.urandom(KEY_BYTES)
+        self._get_pass = get_pass or partial(Passes(store).make, self._own_key)
+        self._pass, self._due_s = "", 0.0
+        self._renewing = asyncio.Lock()
+
+    async def get(self, name: str, part: Part, check: Check) -> Data | None:
+        """Return verified bytes, or None if the caller has to read the bucket."""
+
+        def check_all(data: Data) -> None:
+            if len(data) != part.length:
+                raise ObjectCorrupt(f"{name} is cut off")
+            check(data)
+
+        counts, headers = self._caches.counts, await self._headers(part)
+        answer = await self._caches.get(name, headers, check_all) if headers else None
+        if answer is None or answer.status != HTTPStatus.PARTIAL_CONTENT:
+            if answer is not None and answer.status == HTTPStatus.FORBIDDEN:
+                self._due_s = min(self._due_s, time.monotonic() + KEY_S)
+                self._caches.failed("it refuses the pass; check the clocks, if its key is not new")
+            counts.bypassed += 1
+            return None
+        if answer.headers.get("x-cache") == "HIT":
+            counts.hits += 1
+            counts.hit_bytes += part.length
+        else:
+            counts.misses += 1
+        return answer.body
+
+    async def fill(self, name: str, part: Part) -> None:
+        """Let the caches fetch the object of a part, even if they are full."""
+        if not (headers := await self._headers(part._replace(offset=part.runs[0][0], length=1))):
+            raise Unavailable(f"the shared cache cannot be used: {self._caches.counts.error}")
+        await self._caches.fill(name, headers | {"x-admit": "1"})
+
+    async def _headers(self, part: Part) -> dict[str, str]:
+        """Return those of a request; empty without a pass."""
+        if time.monotonic() >= self._due_s:
+            await self._renew()
+        found, offset, length, _ = part
+        assert isinstance(found, StoredObject)
+        tickets = sorted(part.needed_tickets, key=lambda one: one.offset) or [
+            Ticket(offset, length, seal_range(self._own_key, self._shard, found, offset, length))
+        ]
+        headers = {
+            "range": f"bytes={offset}-{offset + length - 1}",
+            "x-pass": self._pass,
+            "x-shape": shape_of(found),
+            "x-tickets": ",".join(f"{one.offset}:{one.length}:{one.seal.hex()}" for one in tickets),
+            "x-admit": str(int(2 * length >= found.length)),
+        }
+        return headers if self._pass else {}
+
+    async def _renew(self) -> None:
+        async with self._renewing:
+            if time.monotonic() < self._due_s:
+                return
+            try:
+                self._pass, life_s = await self._get_pass()
+                self._due_s = time.monotonic() + life_s / 2
+            except OSError as error:
+                self._pass, self._due_s = "", time.monotonic() + KEY_S
+                self._caches.failed(f"there is no pass: {error}")
