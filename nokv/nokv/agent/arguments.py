@@ -176,6 +176,7 @@ class Merge(Arguments, frozen=True):
     ours: Annotated[str, Meta(description="conflicts that the original wins, e.g. *.md, a/b")] = ""
     theirs: Annotated[str, Meta(description="those that the copy wins")] = ""
     ignore: Annotated[str, Meta(description="paths to leave out")] = ""
+    skip_ignored: Annotated[bool, Meta(description="also what git ignores")] = False
 
 
 class Discard(Arguments, frozen=True):

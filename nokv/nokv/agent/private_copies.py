@@ -21,7 +21,7 @@ from nokv.agent.citations import path_of
 from nokv.agent.context import Context
 from nokv.agent.text import replace_diff
 from nokv.client import AsyncClient, Conflict, Difference
-from nokv.client.inner import ReadHandle, Run, components, decode_name, inside, reserved
+from nokv.client.inner import ReadHandle, Run, by_folder, components, decode_name, inside, reserved
 from nokv.errors import (
     FileTooLarge,
     InvalidArgument,
@@ -115,11 +115,12 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
             ours=ours,
             theirs=theirs,
             ignore=ignore,
+            skip_ignored=wanted.skip_ignored,
             text=wanted.text,
             message=wanted.message,
         )
     except MergeConflict as error:
-        cure = error.own_hint or "merge again with text, ours, theirs or ignore"
+        cure = error.own_hint or "merge again with text, ours, theirs, ignore or skip_ignored"
         note = f"nothing was changed; {cure}"
         return Merged(merged=False, conflicts=_conflicts(error.conflicts), note=note)
     except ResultTooLarge as error:
@@ -127,6 +128,8 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         raise error.reworded(hint=hint) from None
     resolved = _conflicts(done.resolved) if done.resolved else None
     notes = [f"also ignored, as in earlier merges: {', '.join(done.ignored)}"] * bool(done.ignored)
+    notes += [f"only in the copy: {by_folder(done.skipped)}"] * bool(done.skipped)
+    notes += done.warnings
     for one in done.repositories[:ROWS_MAX]:
         kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])
         notes += [f"{one.path}: {one.summary}", *kept, *one.warnings]

@@ -1231,6 +1231,7 @@ class AsyncClient(ReadHandle):
         expect: str | None = None,
         git: str | None = None,
         chown: bool = False,
+        skip_ignored: bool = False,
     ) -> MergeResult:
         """Bring the changes of a clone into its origin, or those of the origin into the clone.
 
@@ -1260,6 +1261,7 @@ class AsyncClient(ReadHandle):
                 default is `auto`, and `branch` for a sandboxed copy.
             chown: give the merged entries to the target's owner, without their set-id bits. Only
                 that owner and root may do this.
+            skip_ignored: leave out what the target's git ignores, unless either side tracks it.
 
         Raises:
             InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
@@ -1273,7 +1275,7 @@ class AsyncClient(ReadHandle):
         """
         wishes = Wishes(
             dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
-            expect=expect, git=git, chown=chown,
+            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored,
         )  # fmt: skip
         sides = Directory.of(source), Directory.of(target)
         return await merger.merge(self._core, self._options, *sides, wishes)

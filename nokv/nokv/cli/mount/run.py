@@ -84,7 +84,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     add_flag(
         after, "--merge-if-ok",
         "merge the copy if the command exits with 0, and then discard it unless it has a name,"
-        " was resumed, or has hooks, config or staged work of git that did not arrive",
+        " was resumed, or has skipped files, hooks, config or staged work that did not arrive",
     )  # fmt: skip
     add_flag(after, "--accept-if-ok", "accept the copy if the command exits with 0")
     add_flag(

@@ -135,7 +135,7 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
             error.hint = f"{hint_of(error)}; to a nokv command, add --cluster {quoted(cluster)}"
         complain(error)
         if isinstance(error, PredicateFailed) and not await show_changes(
-            fs, run, fs.runs.conflicts(name, path)
+            fs, run, fs.runs.conflicts(name, path), warns=False
         ):
             say("no name or contents that you can read differ: a directory was made anew,")
             say("an import was copied, or something changed in a directory that is closed to you")
@@ -193,14 +193,14 @@ async def try_merge(
 ) -> tuple[int, bool]:
     """Merge a copy and print the result, or why it has failed.
 
-    Return the exit code, and whether a part of a repository remains only in the copy.
+    Return the exit code, and whether skipped files or parts of `.git` remain only in the copy.
     """
     is_partial, chosen = False, merge.chosen(options)
 
     async def merging() -> MergeResult:
         nonlocal is_partial
         result = await fs.runs.merge(run.name, path, force=options.force, **chosen)
-        is_partial = any(one.is_partial for one in result.repositories)
+        is_partial = bool(result.skipped) or any(one.is_partial for one in result.repositories)
         if any(f"/{path}".endswith("/.git") for path in result.left_out):
             is_partial |= (await fs.runs.status(run.name)).is_sandboxed
         return result
@@ -232,15 +232,19 @@ async def say_next(
     fs: AsyncClient, name: str, options: argparse.Namespace, *, force: bool = False, moved: str = ""
 ) -> None:
     """Print the commands that decide about a copy. `moved` is the new path of the original."""
-    is_sandboxed, checkout = False, ""
+    from nokv.client.inner import is_in_repository
+
+    is_sandboxed, skips, checkout = False, False, ""
     with suppress(NotFound):  # another command has just removed it
-        is_sandboxed = (await fs.runs.status(name)).is_sandboxed
-        checkout = (await fs.runs.get(name)).checkout
+        is_sandboxed, run = (await fs.runs.status(name)).is_sandboxed, await fs.runs.get(name)
+        checkout = run.checkout
+        skips = not checkout and await is_in_repository(fs, moved or run.path)
     is_git = await _is_repository(fs, name, moved)
     verbs = (*["fetch"] * is_git, "merge", *["accept"] * (not is_sandboxed))
     for verb in ("fetch",) if checkout else verbs:
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
-        say(f"{verb}: {output.command(options.printed, 'run', *words)}")
+        more = ["--skip-ignored"] * (skips and verb == "merge")
+        say(f"{verb}: {output.command(options.printed, 'run', *words, *more)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
     _warn_if_renewed(name, options)
 
@@ -262,9 +266,11 @@ def say(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 
-async def show_changes(fs: AsyncClient, run: Run, changes: AsyncIterator[Difference]) -> int:
+async def show_changes(
+    fs: AsyncClient, run: Run, changes: AsyncIterator[Difference], *, warns: bool = True
+) -> int:
     """Print some changes in the order of a review, and the totals. Return how many there are."""
-    from nokv.client.inner import in_review_order
+    from nokv.client.inner import in_review_order, merge_warnings
 
     totals, count, of_git = Totals(), 0, 0
     rows: list[Difference] = []
@@ -275,9 +281,14 @@ async def show_changes(fs: AsyncClient, run: Run, changes: AsyncIterator[Differe
             continue
         totals.add(change)
         count += 1
-        rows += [change] * (count <= ORDERED_MAX)
+        rows += [change] * (count <= ORDERED_MAX or change.before is not None)
+    # A fetch, which is all that a checkout can get, leaves its ignored files alone.
+    arriving = [one._replace(before=None) for one in rows] if run.checkout else rows
+    warnings = await merge_warnings(fs, arriving, run.snapshot) if rows and warns else ()
     if rows:
-        sources, ignored, git = await in_review_order(fs, rows, run.snapshot, run.copy)
+        sources, ignored, git = await in_review_order(
+            fs, rows[:ORDERED_MAX], run.snapshot, run.copy
+        )
         sources, ignored = (sources, ignored) if sources else (ignored, [])
         rows = [one for some in (sources, *git.values()) for one in some][:SHOWN_MAX]
     for change in rows:
@@ -290,4 +301,6 @@ async def show_changes(fs: AsyncClient, run: Run, changes: AsyncIterator[Differe
         say(totals.text())
     if of_git:
         say(f"{output.plural(of_git, 'change')} of git's own files")
+    for text in warnings:
+        output.warn(f"in the copy, {output.shown(text)}")
     return count + of_git

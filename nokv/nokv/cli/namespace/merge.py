@@ -29,7 +29,7 @@ COMMITS_MAX: Final = 10
 
 OPTIONS: Final = (
     *("dry_run", "ours", "theirs", "ignore", "text", "replace", "message", "expect"),
-    *("git", "chown"),
+    *("git", "chown", "skip_ignored"),
 )
 """The options that all kinds of merges pass on to the SDK."""
 
@@ -83,6 +83,9 @@ def add_merging(parser: argparse._ActionsContainer) -> None:
         parser.add_argument(
             flag, action="append", default=[], metavar="PATTERN", help=f"{text}; repeatable"
         )
+    add_flag(
+        parser, "--skip-ignored", "leave out the untracked files that the target's git ignores"
+    )
     add_flag(parser, "--text", "merge text files that both sides changed by lines; needs git")
     parser.add_argument(
         "--git", choices=("auto", "branch", "files"),
@@ -127,8 +130,8 @@ def _run(options: argparse.Namespace) -> int:
     if options.undo is None and options.target is None:
         raise UsageError("a merge needs two directories", hint="nokv merge SOURCE TARGET")
     if options.undo is not None:
-        if options.target is not None or options.force or options.chown:
-            message = "--undo takes one directory, and no --force or --chown"
+        if options.target is not None or options.force or options.chown or options.skip_ignored:
+            message = "--undo takes one directory, and no --force, --chown or --skip-ignored"
             raise UsageError(message, hint="nokv merge --undo ID DIR")
         options.source, options.target = None, _TARGET(options.source)
     return with_client(_merge, only_reads=options.dry_run)(options)
@@ -141,7 +144,8 @@ async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.undo is None:
         merging = fs.merge(options.source, options.target, force=options.force, **chosen(options))
     else:
-        how = {name: value for name, value in chosen(options).items() if name != "chown"}
+        how = chosen(options)
+        del how["chown"], how["skip_ignored"]
         merging = fs.undo_merge(options.target, options.undo, **how)
     return await perform(merging, options.target, options, options)
 
@@ -189,15 +193,12 @@ async def perform(
     for change in done.working_changes:
         totals.add(change)
         say(line_of(change, sizes=True))
-    for line in (*map(_conflict_line, done.resolved), *_git_lines(done, is_dry=options.dry_run)):
+    for line in (
+        *map(_conflict_line, done.resolved),
+        *_git_lines(done, is_dry=options.dry_run),
+        *_notes(done),
+    ):
         say(line)
-    if done.left_out:
-        more = len(done.left_out) - LEFT_OUT_MAX
-        paths = output.shown(", ".join(done.left_out[:LEFT_OUT_MAX]))
-        say(f"ignored changes: {paths}{f', and {more} more' * (more > 0)}")
-    if done.ignored:
-        patterns = output.shown(", ".join(done.ignored))
-        say(f"also ignored, because merges in the other direction left it out: {patterns}")
     path, what = output.shown(target), totals.text(sizes=False)
     if options.dry_run:
         say(f"dry run: {what}{f'; {path} would be replaced' * done.is_replaced}")
@@ -216,6 +217,23 @@ async def perform(
             sys.stdout.flush()
             output.note(*_STILL_MERGED)
     return 0
+
+
+def _notes(done: MergeResult) -> Iterator[str]:
+    """Yield the lines about what a merge leaves out, and its warnings."""
+    from nokv.client.inner import by_folder
+
+    if named := sorted({*done.left_out} - {*done.skipped}):
+        more = len(named) - LEFT_OUT_MAX
+        paths = output.shown(", ".join(named[:LEFT_OUT_MAX]))
+        yield f"ignored changes: {paths}{f', and {more} more' * (more > 0)}"
+    if done.ignored:
+        patterns = output.shown(", ".join(done.ignored))
+        yield f"also ignored, because merges in the other direction left it out: {patterns}"
+    if done.skipped:
+        paths = output.shown(by_folder(done.skipped))
+        yield f"git ignores these, so their changes remain only in the source: {paths}"
+    yield from (f"warning: {output.shown(text)}" for text in done.warnings)
 
 
 def commit_lines(
@@ -268,6 +286,8 @@ def _fields(done: MergeResult, target: str) -> dict[str, Any]:
         "conflicts": [],
         "ignored": done.ignored,
         "left_out": done.left_out,
+        "skipped": done.skipped,
+        "warnings": [*map(output.shown, done.warnings)],
         "replaced": done.is_replaced,
         "moved_base": done.moved_base,
         "repositories": [*map(_repository_fields, done.repositories)],

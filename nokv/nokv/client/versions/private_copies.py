@@ -662,6 +662,7 @@ class Runs(Part):
         expect: str | None = None,
         git: str | None = None,
         chown: bool = False,
+        skip_ignored: bool = False,
     ) -> MergeResult:
         """Bring the changes of a copy into the original, which keeps its own.
 
@@ -679,7 +680,7 @@ class Runs(Part):
         reserved.refuse_checkout(run.path, run.name)
         wishes = Wishes(
             dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
-            expect=expect, git=git, chown=chown,
+            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored,
         )  # fmt: skip
         source = Directory(_address(run), plain_path(run.copy))
         target = Directory.of(run.path if path is None else path)

@@ -21,10 +21,14 @@ from nokv.client.reads import Part, ReadHandle
 from nokv.client.versions.history_view import past_of
 from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
+    CrossesShard,
     GenerationMismatch,
+    NameTooLong,
     NoAttribute,
     NotADirectory,
     NotFound,
+    ObjectStoreError,
+    OutsideRoot,
     Stale,
     TooManyLinks,
 )
@@ -47,6 +51,12 @@ from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr, FileType, Ino
 
 COMPARED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Larger files are not compared by lines."""
+
+UNREADABLE: Final = (
+    *(ValueError, PermissionError, OutsideRoot, CrossesShard, NameTooLong),
+    *(GenerationMismatch, NotFound, Stale, ObjectStoreError),
+)
+"""The errors of a file that is out of reach, damaged or changing."""
 
 _ACLS: Final = {ACCESS_LIST: "ACL", DEFAULT_LIST: "Default ACL"}
 _TAGS: Final = {1: "user:", 2: "user:{}", 4: "group:", 8: "group:{}", 16: "mask:", 32: "other:"}
@@ -83,6 +93,16 @@ class Tree(Part):
             at = replace(self._top, path=(*self._top.path, *names), follow=not names)
         with suppress(NotFound, NotADirectory, Stale, TooManyLinks):
             return _seen((await self._ask(GetAttr(at, self._version), AttrReply)).attr)
+        return None
+
+    async def repository(self, root: Tree) -> str | None:
+        """Return the nearest directory with `.git` at or above this one, without a final slash."""
+        with suppress(*UNREADABLE):
+            if await self.find(".git"):
+                return self.path.rstrip("/")
+            for one in reversed(["", *ancestors(self.path)]):
+                if await root.find(f"{one}/.git"):
+                    return one
         return None
 
     async def walk(
@@ -137,6 +157,11 @@ class Tree(Part):
             except (PermissionError, NoAttribute):
                 found[label] = "unreadable"
         return found
+
+
+async def is_in_repository(fs: ReadHandle, path: str) -> bool:
+    """Return whether a directory belongs to a working tree of git."""
+    return await (await Tree.of(fs, path)).repository(await Tree.of(fs, "/")) is not None
 
 
 def is_directory(seen: Seen | None) -> bool:

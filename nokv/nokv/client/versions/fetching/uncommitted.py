@@ -46,7 +46,7 @@ class Uncommitted:
         """A reason -> the changed paths that remain only in the copy."""
         self._base, self._copy, _ = trees
         self._settings, self._transfer = settings, transfer
-        self._rules = [PathRules(one, settings.ignores, settings.attributes) for one in trees]
+        self._rules = [PathRules(one.read, settings.ignores, settings.attributes) for one in trees]
         tracked = [{entry[0] for entry in one.whole_index} for one in sides]
         flags = ((one[0], one[3][2:]) for one in sides.source.whole_index)
         self._skipped = {path for path, more in flags if more and more[0] & _SKIP_WORKTREE}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import io
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from typing import Final
@@ -12,8 +13,6 @@ from typing import Final
 from dulwich.attrs import parse_git_attributes
 from dulwich.ignore import Pattern, read_ignore_patterns
 from dulwich.wildmatch import MalformedPattern
-
-from nokv.client.versions.git.folder import Folder
 
 RULES_BYTES_MAX: Final = 1024 * 1024
 
@@ -35,10 +34,15 @@ def prefixes(path: bytes) -> list[bytes]:
 
 
 class PathRules:
-    """The rules of one working tree. `ignores` and `attributes` are the user's global files."""
+    """The rules of one working tree.
 
-    def __init__(self, tree: Folder, ignores: bytes, attributes: bytes) -> None:
-        self._read = cache(lambda path: tree.read(path, RULES_BYTES_MAX))
+    `read` is as in `Folder`. `ignores` and `attributes` are the user's global files.
+    """
+
+    def __init__(
+        self, read: Callable[[bytes, int], bytes], ignores: bytes, attributes: bytes
+    ) -> None:
+        self._read = cache(lambda path: read(path, RULES_BYTES_MAX))
         self._patterns, self._assignments = cache(ignore_patterns), cache(_assignments)
         self._matches = cache(self._match)
         self._ignores, self._attributes = ignores, attributes

@@ -21,6 +21,7 @@ class UserSettings:
         self._config = StackedConfig([repository, *StackedConfig.default_backends()])
         self.ignores = self._file(b"excludesfile", "ignore")
         self.attributes = self._file(b"attributesfile", "attributes")
+        self.hooks = self._value(b"core", b"hookspath")
         self.converts_lines = self._value(b"core", b"autocrlf").lower() not in (b"", *_FALSE)
         self.has_modes = self._value(b"core", b"filemode").lower() not in _FALSE
         self.author = b"%b <%b>" % (self._user(b"name") or b"nokv", self._user(b"email"))

@@ -50,7 +50,7 @@ class Databases:
             if directory.exists and directory.items[TARGET] and name != suffix
         }
         await self._files.states.loader.each(slots, self._check)
-        if self._files.states.ignored:
+        if self._files.states.has_rules:
             await self._files.states.loader.each(self._files.all, self._check_ignored)
         await self._files.load_names()
         for file in self._mixed:

@@ -117,7 +117,7 @@ class Comparison:
 
     def _may_skip(self, base: Item, target: Item) -> bool:
         is_owner = self._states.loader.core.caller.uid in (0, target.node.uid)
-        is_filtered = self._states.ignored or self._states.shield.lists_all
+        is_filtered = self._states.has_rules or self._states.shield.lists_all
         is_large = base.node.entries > LISTED_MAX and not is_filtered
         return is_owner and is_large and self._states.is_same_tree(base, target)
 

@@ -28,11 +28,12 @@ from nokv.client.versions import diff
 from nokv.client.versions.merging import expectations
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.identity import MergeFile, path_of, slot_path
+from nokv.client.versions.merging.ignored_files import stored_patterns, warnings_of
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.owners import Owners
 from nokv.client.versions.merging.patterns import Patterns, relative
 from nokv.client.versions.merging.planning import MergedTree, merged_tree
-from nokv.client.versions.merging.report import changes_of
+from nokv.client.versions.merging.report import changes_of, lost_paths
 from nokv.client.versions.merging.repositories import policy
 from nokv.client.versions.merging.repositories.policy import Policy
 from nokv.client.versions.merging.results import MergeResult
@@ -95,6 +96,7 @@ from nokv.wire.rpc import Consistency
 
 if TYPE_CHECKING:
     from nokv.client.versions.merging.repositories.merge import GitMerge
+    from nokv.client.versions.merging.working_tree import WorkingTree
 
 TRIES: Final = 16
 """Attempts to merge while the target changes where the merge depends on it."""
@@ -142,6 +144,7 @@ class Wishes(NamedTuple):
     expect: str | None = None
     git: str | None = None
     chown: bool = False
+    skip_ignored: bool = False
 
 
 async def merge(
@@ -251,9 +254,11 @@ class _Pinning(Part):
         read = GetSides(seen, given, start, undoes)
         return read, await query(self._home, self._options, read, SidesReply)
 
-    async def _states(self, sides: SidesReply, ignore: Patterns) -> States:
-        loader = Loader(self._home, self._options)
-        return States(loader, await match_parts(loader, sides), ignore)
+    async def _states(
+        self, sides: SidesReply, ignore: Patterns, git: WorkingTree | None = None
+    ) -> States:
+        loader = git.loader if git else Loader(self._home, self._options)
+        return States(loader, await match_parts(loader, sides), ignore, git=git)
 
     async def _pin(self, directory: Directory, name: str = "") -> str:
         """Take a snapshot that ends with this attempt, and return its name."""
@@ -283,6 +288,9 @@ class _Attempt(_Pinning):
         self._files: list[MergeFile] = []
         self._contents: Contents
         self._git: GitMerge | None = None
+        self._working: WorkingTree | None = None
+        self._left_out: tuple[str, ...] = ()
+        self._skipped: tuple[str, ...] = ()
 
     async def run(self, source: Directory | int, target: Directory) -> MergeResult:
         wishes = self._wishes
@@ -295,9 +303,10 @@ class _Attempt(_Pinning):
             raise incomplete(tops[-1], "merge it with --force")
         self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
         ours, theirs, ignore = await self._patterns(sides, tops)
-        states, view = await self._states(sides, ignore), sides.source[0].view
+        self._working, view = await self._working_tree(sides, tops[0]), sides.source[0].view
+        states = await self._states(sides, ignore, self._working if wishes.skip_ignored else None)
         rules = self._policy(source, sides, names_git=ours.names_git or theirs.names_git)
-        tree, left_out = await self._plan(states, sides, ours, theirs, rules)
+        tree = await self._plan(states, sides, ours, theirs, rules)
         if wishes.dry_run or wishes.expect:
             self.of_source = await expectations.of_source(states, view)
         if wishes.expect and wishes.expect[: expectations.DIGITS] != self.of_source:
@@ -305,7 +314,7 @@ class _Attempt(_Pinning):
         tree.conflicts.raise_remaining(tops[0])
         plan = self._steps(sides, At())
         ways = self._ways_in_place(plan)
-        result = await self._result(tree, rules, left_out, is_replaced=not ways)
+        result = await self._result(tree, rules, is_replaced=not ways)
         if wishes.expect and wishes.expect != result.expect:
             raise expectations.Unexpected(f"the effect on {tops[0]}")
         if not ways and not wishes.replace:
@@ -318,7 +327,7 @@ class _Attempt(_Pinning):
         op = Merge(
             *(seen, given, (), (), keep_ns, wishes.message, undoes),
             force=wishes.force,
-            ignored=(*ignore.stored, *unfollowed),
+            ignored=(*ignore.stored, *stored_patterns(result.skipped), *unfollowed),
             dry_run=wishes.dry_run,
             start=start if sides.is_update else "",
             guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
@@ -371,6 +380,17 @@ class _Attempt(_Pinning):
         ignore = Patterns(await texts(wishes.ignore, ignores=True), stored)
         return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
 
+    async def _working_tree(self, sides: SidesReply, path: str) -> WorkingTree | None:
+        """Return git's view of the target, if a warning or `skip_ignored` needs it."""
+        fs, tops = ReadHandle(self._core, self._options), (sides.target[0], sides.source[0])
+        trees = [Tree(fs, path, At(one.view, one.inode), one.version) for one in tops]
+        top = await trees[0].repository(root := await Tree.of(fs, "/"))
+        if top is None and not self._wishes.skip_ignored:
+            return None
+        from nokv.client.versions.merging.working_tree import WorkingTree  # dulwich loads slowly
+
+        return WorkingTree(Loader(self._home, self._options), root, top, *trees)
+
     def _policy(self, source: Directory | int, sides: SidesReply, *, names_git: bool) -> Policy:
         """Return the rules for git. An older node does not know whose copy the source is."""
         path = source.path if isinstance(source, Directory) else b"undo-%d" % source
@@ -384,8 +404,8 @@ class _Attempt(_Pinning):
 
     async def _plan(
         self, states: States, sides: SidesReply, ours: Patterns, theirs: Patterns, rules: Policy
-    ) -> tuple[MergedTree, tuple[str, ...]]:
-        """Return the merged tree, and the ignored paths."""
+    ) -> MergedTree:
+        """Return the merged tree, and note the ignored paths."""
         text, keeps_own = self._wishes.text, self._wishes.keeps_own
         owners = await Owners.load(states, sides, chown=self._wishes.chown)
         planner = partial(
@@ -398,7 +418,8 @@ class _Attempt(_Pinning):
             drops_caches=self._wishes.git != policy.FILES,
         )
         states = states.behind(Shield(not rules.is_off, lists_all=rules.mode == policy.BRANCH))
-        tree, left_out = await planner(states), states.left_out()
+        tree = await planner(states)
+        self._left_out, self._skipped = states.left_out(), states.skipped()
         if not rules.is_off and any(map(policy.is_named_git, tree.files.all)):
             from nokv.client.versions.merging.repositories.merge import GitMerge
 
@@ -407,7 +428,7 @@ class _Attempt(_Pinning):
         if not rules.is_trusted:
             await policy.refuse_in_workspaces(tree.files)
         self._files, self._contents = tree.files.all, tree.contents
-        return tree, left_out
+        return tree
 
     def _steps(self, sides: SidesReply, texts: At) -> Steps:
         rights = Caller() if sides.is_update and not self._wishes.chown else self._core.caller
@@ -416,19 +437,22 @@ class _Attempt(_Pinning):
     def _checks(self, plan: Steps) -> tuple[Check, ...]:
         return (*plan.checks, *(self._git.checks if self._git else ()))
 
-    async def _result(
-        self, tree: MergedTree, rules: Policy, left_out: tuple[str, ...], *, is_replaced: bool
-    ) -> MergeResult:
+    async def _result(self, tree: MergedTree, rules: Policy, *, is_replaced: bool) -> MergeResult:
         """Return the result of a dry run."""
         merged = (one for one in self._files if one.text is not None)
         texts = sorted((slot_path(slot), one.text or b"") for one in merged for slot in one.final)
+        changes, warnings = changes_of(self._files), tuple[str, ...]()
+        if self._working and not rules.is_undo:
+            warnings = await warnings_of(self._working, lost_paths(self._files), changes)
         result = MergeResult(
-            *(0, changes_of(self._files), tree.conflicts.found(resolved=True), is_replaced),
+            *(0, changes, tree.conflicts.found(resolved=True), is_replaced),
             moved_base=False,
             ignored=tree.files.states.ignored.inherited,
-            left_out=left_out,
+            left_out=self._left_out,
             texts=tuple(texts),
-            repositories=await self._git.reports() if self._git else (),
+            repositories=await self._git.reports(changes, self._skipped) if self._git else (),
+            skipped=self._skipped,
+            warnings=warnings,
         )
         if not self.of_source:
             return result

@@ -23,6 +23,16 @@ def changes_of(files: list[MergeFile]) -> tuple[Difference, ...]:
     return tuple(sorted(rows, key=lambda row: (row.path.split("/"), row.kind != "D")))
 
 
+def lost_paths(files: list[MergeFile]) -> Iterator[str]:
+    """Yield the paths whose contents the target loses. An unlisted directory ends with a slash."""
+    listed = {directory for file in files for directory, _ in file.names[TARGET]}
+    for file in files:
+        if (target := file.items[TARGET]) and file not in listed:
+            kept = frozenset() if Changed.DATA in _what(file) else file.final
+            for slot in file.names[TARGET] - kept:
+                yield slot_path(slot, is_old=True) + "/" * target.is_directory
+
+
 def _usage(files: list[MergeFile]) -> dict[MergeFile, tuple[int, int]]:
     """Return the entries and bytes that each new directory gets, which may be fewer than it had."""
     found = {one: (0, 0) for one in files if _is_filled(one)}

@@ -88,6 +88,10 @@ class MergeResult(NamedTuple):
     """The path and the new contents of each file that is merged by lines."""
     repositories: tuple[GitRepository, ...] = ()
     """The git repositories that the source has changed, unless `git` is `files`."""
+    skipped: tuple[str, ...] = ()
+    """Those of `left_out` that `skip_ignored` has chosen."""
+    warnings: tuple[str, ...] = ()
+    """In a git repository: of ignored files that the target loses, and of hooks outside `.git`."""
 
     @property
     def working_changes(self) -> tuple[Difference, ...]:

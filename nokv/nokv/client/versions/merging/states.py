@@ -5,7 +5,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.client.paths import Components, decode_name
 from nokv.client.versions.merging.loading import Loader, Missing
@@ -14,6 +14,9 @@ from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET, Are
 from nokv.errors import NotFound, PermissionDenied, VersionNotPinned
 from nokv.types.merges import ChangesReply, Node
 from nokv.types.values import At
+
+if TYPE_CHECKING:
+    from nokv.client.versions.merging.working_tree import WorkingTree
 
 Key = tuple[int, int]
 """(part, inode); the top directory of a part is its inode 0."""
@@ -72,12 +75,22 @@ class States:
     """The three states. Base and source lack the ignored names; the target has all."""
 
     def __init__(
-        self, loader: Loader, parts: list[Part], ignored: Patterns, shield: Shield | None = None
+        self,
+        loader: Loader,
+        parts: list[Part],
+        ignored: Patterns,
+        shield: Shield | None = None,
+        git: WorkingTree | None = None,
     ) -> None:
+        """With `git`, the names that it ignores are ignored too."""
         self.loader = loader
         self.ignored = ignored
         self.shield = shield or Shield()
-        self._is_filtered = bool(ignored) or self.shield.may_hide
+        self.has_rules = bool(ignored or git)
+        """Whether the caller leaves anything out."""
+        self._git = git
+        self._skipped: set[Components] = set()
+        self._is_filtered = self.has_rules or self.shield.may_hide
         self._parts = parts
         self._items: dict[tuple[int, Key], Item | None] = {}
         self._paths: dict[tuple[int, Key], tuple[Components, bool]] = {}
@@ -90,7 +103,7 @@ class States:
 
     def behind(self, shield: Shield) -> States:
         """Return the same states with another shield."""
-        return States(self.loader, self._parts, self.ignored, shield)
+        return States(self.loader, self._parts, self.ignored, shield, self._git)
 
     # ------------------------------------------------------------ what the source has changed
 
@@ -109,7 +122,7 @@ class States:
         base, source, _ = self._parts[number]
         places = [(side, one) for side, one in ((BASE, base), (SOURCE, source)) if one]
         is_closed = any(place.is_closed for _, place in places)
-        if is_closed and self.ignored and all(self._is_left_out(number, *one) for one in places):
+        if is_closed and self.has_rules and all(self._is_left_out(number, *one) for one in places):
             return []
         if base is None or source is None:
             above = self._above(base or source)
@@ -174,6 +187,9 @@ class States:
                 names = tuple(one for one in item.names if not self.is_ignored(side, *one, item))
                 self._hidden += [(side, *one) for one in item.names if one not in names]
                 item = item._replace(names=names) if names else None
+            elif item is not None and self._git:  # so that `paths` misses nothing later
+                for one in item.names:
+                    self.is_ignored(side, *one, item)
             self._items[side, key] = item
         return self._items[side, key]
 
@@ -268,17 +284,36 @@ class States:
         path, is_ignored = self._path(side, directory)
         if is_ignored or self.shield.hides(side, (*path, name)):
             return True
-        if not self.ignored:
+        if not self.has_rules:
             return False
-        if self.ignored.covers((*path, name), is_directory=item.is_directory):
+        paths, other = [(*path, name)], BASE + SOURCE - side
+        if self.ignored.covers(paths[0], is_directory=item.is_directory):
             return True
-        other = BASE + SOURCE - side
-        if side == TARGET or self._whole(other, directory) is None:
+        if side != TARGET and self._whole(other, directory) is not None:
+            there = self._plain_path(other, directory)
+            if there != path and not (
+                self.ignored.covers(there, is_directory=True)
+                or self._git_ignores([there], is_directory=True)
+            ):
+                paths.append((*there, name))
+                if self.ignored.covers(paths[1], is_directory=item.is_directory):
+                    return True
+        if is_skipped := self._git_ignores(paths, is_directory=item.is_directory):
+            self._skipped.add(paths[0])
+        return is_skipped
+
+    def _git_ignores(self, paths: list[Components], *, is_directory: bool) -> bool:
+        """Whether git ignores one of an entry's paths, and tracks none."""
+        if (git := self._git) is None:
             return False
-        there = self._plain_path(other, directory)
-        if self.ignored.covers(there, is_directory=True):
-            return False
-        return self.ignored.covers((*there, name), is_directory=item.is_directory)
+        texts = [decode_name(b"/".join(one)) for one in paths]
+        is_matched = any(git.ignored_part(one, is_directory=is_directory) for one in texts)
+        return is_matched and not any(map(git.tracks, texts))
+
+    def skipped(self) -> tuple[str, ...]:
+        """Return those of `left_out` that only git ignores."""
+        paths = {decode_name(b"/".join(one)) for one in self._skipped}
+        return tuple(one for one in self.left_out() if one in paths)
 
     def left_out(self) -> tuple[str, ...]:
         """Return the ignored paths at or below which the source has changes, as far as seen."""

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
+from nokv.client.versions.diff import Difference
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.config import harmless_part
 from nokv.client.versions.git.folder import is_file
@@ -32,7 +33,7 @@ from nokv.client.versions.merging.repositories.policy import (
     refusal,
 )
 from nokv.client.versions.merging.repositories.reading import PinnedFolder, Reading
-from nokv.client.versions.merging.repositories.report import describe
+from nokv.client.versions.merging.repositories.report import WorkingFiles, describe
 from nokv.client.versions.merging.repositories.repository import Repository, Way
 from nokv.client.versions.merging.repositories.writing import Writer
 from nokv.client.versions.merging.results import GitRepository
@@ -154,14 +155,19 @@ class GitMerge:
 
     # ------------------------------------------------------------ the result
 
-    async def reports(self) -> tuple[GitRepository, ...]:
+    async def reports(
+        self, changes: tuple[Difference, ...], skipped: tuple[str, ...]
+    ) -> tuple[GitRepository, ...]:
         """Describe what happens to each repository."""
-        top = self._states.item(SOURCE, TOP)
-        source = PinnedFolder(self._reading, self._places.whole, SOURCE, top)
+        source, target = (
+            PinnedFolder(self._reading, self._places.whole, side, self._states.item(side, TOP))
+            for side in (SOURCE, TARGET)
+        )
         stored = (*self._states.ignored.stored, *self._policy.left_out)
         ignored = Patterns((), [decode_name(one) for one in stored if one != UNFOLLOWED])
+        files = WorkingFiles(source, target, changes, ignored, frozenset(skipped))
         found = [
-            await self._read(one, partial(describe, one, self._commits.get(one), source, ignored))
+            await self._read(one, partial(describe, one, self._commits.get(one), files))
             for one in self._places.repositories
         ]
         for path in (decode_name(b"/".join(one)) for one in self._places.omitted_pointers()):

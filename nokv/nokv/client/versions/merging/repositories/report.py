@@ -7,11 +7,12 @@ import stat
 from collections.abc import Collection, Iterator
 from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from dulwich.objects import Commit
 
 from nokv.client.paths import decode_name
+from nokv.client.versions.diff import Difference
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import describe_head, resolve
 from nokv.client.versions.git.config import harmless_part, value_of
@@ -19,10 +20,12 @@ from nokv.client.versions.git.folder import Folder
 from nokv.client.versions.git.objects import BLOB, Raw
 from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.repositories.commits import Commits
+from nokv.client.versions.merging.repositories.committing import MergedPaths
 from nokv.client.versions.merging.repositories.policy import GIT
 from nokv.client.versions.merging.repositories.repository import Repository, Way
 from nokv.client.versions.merging.results import GitCommit, GitRepository
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
+from nokv.client.versions.trees import ancestors
 from nokv.errors import PermissionDenied, ResultTooLarge, quoted
 
 COMMITS_MAX: Final = 100
@@ -34,8 +37,23 @@ COMPARED_BYTES_MAX: Final = 64 * 1024 * 1024
 """The working files that are compared with what is committed or staged."""
 
 
+class WorkingFiles(NamedTuple):
+    """The two directories of a merge, and what it does outside `.git`."""
+
+    source: Folder
+    target: Folder
+    changes: tuple[Difference, ...]
+    ignored: Patterns
+    skipped: frozenset[str]
+
+    def omits(self, path: bytes) -> bool:
+        """Return whether this merge or an earlier one leaves a file out."""
+        is_skipped = not self.skipped.isdisjoint(ancestors(f"{decode_name(path)}/"))
+        return is_skipped or self.ignored.covers(tuple(path.split(b"/")), is_directory=False)
+
+
 def describe(
-    repository: Repository, commits: Commits | None, source: Folder, ignored: Patterns
+    repository: Repository, commits: Commits | None, files: WorkingFiles
 ) -> GitRepository | None:
     """Return the report, or None if only git's bookkeeping has changed. This blocks."""
     way, path = repository.way, decode_name(repository.path)
@@ -53,7 +71,7 @@ def describe(
         is_quiet = way is Way.KEEP and not (repository.reason or warnings)
         is_gone = not repository.folders[TARGET].exists and repository.folders[BASE].exists
         return None if is_quiet or (is_gone and way is Way.WHOLE) else found
-    found = _History(repository, commits, source, ignored).add_to(found)
+    found = _History(repository, commits, files).add_to(found)
     base, theirs, _ = commits.sides
     return found if found.warnings or found.refs or theirs.refs != base.refs else None
 
@@ -103,11 +121,9 @@ def naming(text: str, paths: Collection[bytes]) -> Iterator[str]:
 class _History:
     """The part of a report that needs the commits."""
 
-    def __init__(
-        self, repository: Repository, commits: Commits, source: Folder, ignored: Patterns
-    ) -> None:
+    def __init__(self, repository: Repository, commits: Commits, files: WorkingFiles) -> None:
         self._repository, self._commits = repository, commits
-        self._source, self._ignored = source, ignored
+        self._source, self._files = files.source, files
         self._base, self._theirs, self._ours = commits.sides
         self._source_tree = self._tree(b"/".join(repository.paths[SOURCE] or ()))
 
@@ -145,7 +161,7 @@ class _History:
         return found._replace(
             commits=tuple(shown_commit(*one) for one in islice(arriving.items(), COMMITS_MAX)),
             warnings=(*found.warnings, *behind, *warnings),
-            next_steps=self._next_steps(found.refs, may_keep=not warnings) * (way is Way.KEEP),
+            next_steps=self._next_steps(found.refs, may_keep=not warnings),
             is_partial=found.is_partial or bool(behind),
         )
 
@@ -156,12 +172,18 @@ class _History:
         own = [
             ref for ref, one in zip(refs, self._commits.kept.values(), strict=True) if one == head
         ]
-        if not own or tree is None:
+        if not own or tree is None or self._repository.way is not Way.KEEP:
             return ()
-        commit = f"{git} add -A && {git} commit"
-        keep = "keep them", f"{git} merge -s ours --no-ff --no-commit {own[0]} && {commit}"
-        read = "read the commits", f"{git} log -p ..{own[0]}"
-        return (read, *[keep] * may_keep, ("squash them", commit))
+        read, files = ("read the commits", f"{git} log -p ..{own[0]}"), self._files
+        try:
+            committed = [path for path in self._committed if not files.omits(tree + path)]
+            paths = MergedPaths(tree, (files.source, files.target), self._commits.sides)
+            stage, squash = paths.commands(git, files.changes, committed)
+        except (ValueError, ResultTooLarge, PermissionError):
+            return read, ("choose the files to commit", f"{git} add -i && {git} commit")
+        keep = [f"{git} merge -s ours --no-ff --no-commit {own[0]}", *stage, f"{git} commit"]
+        ways = ("keep them", keep * may_keep), ("squash them", squash)
+        return read, *((purpose, " && ".join(steps)) for purpose, steps in ways if steps)
 
     def _tree(self, git: bytes) -> bytes | None:
         """Return the path of the working tree with a final slash; None if it is not known."""
@@ -201,11 +223,10 @@ class _History:
 
     def _ignored_in(self, commits: dict[bytes, Commit]) -> set[bytes]:
         tree, paths = self._source_tree or b"", set[bytes]()
-        for name, one in commits.items() if self._ignored else ():
+        for name, one in commits.items() if self._files.ignored or self._files.skipped else ():
             changes = self._commits.history.changes(next(iter(one.parents), b""), name)
             paths.update(tree + path for path in changes)
-        covers = self._ignored.covers
-        return {path for path in paths if covers(tuple(path.split(b"/")), is_directory=False)}
+        return set(filter(self._files.omits, paths))
 
 
 def shown_commit(name: bytes, one: Commit) -> GitCommit:
