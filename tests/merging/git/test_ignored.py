@@ -82,3 +82,11 @@ def test_the_printed_commands_commit_only_the_merged_paths(project, script, way)
     project.ours(f"export GIT_EDITOR='echo x >'; {dict(found.next_steps)[way]}")
     assert project.ours("git rev-parse HEAD:") == project.theirs("git add -A; git write-tree")
     assert project.ours("git status -s").split() == ["M", "c", "??", "note"]
+
+
+@pytest.mark.long
+def test_the_printed_push_never_moves_a_branch_of_the_owner(project, tmp_path):
+    project.ours(f"git clone -q --bare . {tmp_path}/r; git remote add origin {tmp_path}/r")
+    project.fs.write_text(f"{project.fs.runs.start(project.repo, 'main').copy}/a", "1")
+    project.ours(dict(project.fs.runs.fetch("main").next_steps)["push it"])
+    assert project.ours("git show origin/main:a origin/nokv/main:a").split() == ["0", "1"]

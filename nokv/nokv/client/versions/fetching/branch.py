@@ -22,6 +22,8 @@ from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming, shown_commit
 from nokv.errors import quoted
 
+_TRUNKS = b"refs/heads/main", b"refs/heads/master"
+
 
 class Branch:
     """Blocks while it reads. Raises ValueError for damage, and ResultTooLarge.
@@ -92,10 +94,13 @@ class Branch:
             if one[0] == b"remote"
         ]
         remote = quoted(remotes[0]) if len(remotes) == 1 else "origin"
+        # Unreviewed work must not land on one of the owner's branches.
+        is_taken = b"refs/heads/" + self._label in (*target.refs, *_TRUNKS)
+        branch = "nokv/" * is_taken + self._label.decode()
         steps = (
             ("read it", f"git log -p ..{ref}"),
             ("merge it", f"git merge {ref}"),
-            ("push it", f"git push {remote} {ref}:refs/heads/{self._label.decode()}"),
+            ("push it", f"git push {remote} {ref}:refs/heads/{branch}"),
         )
         return Fetched(
             ref,
