@@ -28,6 +28,7 @@ from nokv.client.tokens import token_pages
 from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages
+from nokv.server.worker.expired_checkouts import renew_or_expire
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
@@ -40,6 +41,7 @@ log = logging.getLogger("nokv.worker")
 RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
+CHECKOUTS: Final = re.compile(rb"checkout-\d+")
 IMPORTER: Final = re.compile(rb"import-\d+")
 MANIFESTS: Final = re.compile(stored_manifests.USE + rb"-\d+")
 UPLOADS: Final = re.compile(rb"s3-\d+")
@@ -136,6 +138,9 @@ async def _ended(
         elif MANIFESTS.fullmatch(entry.name):
             async for one in _manifests(fs, below, entry):
                 yield one
+        elif CHECKOUTS.fullmatch(entry.name):
+            async for one in _checkouts(fs, below, entry):
+                yield one
         elif IMPORTER.fullmatch(entry.name):
             async for one in _listings(fs, below, entry):
                 yield one
@@ -157,6 +162,8 @@ async def _of_token(fs: AsyncClient, path: str, root: At, label: str) -> AsyncIt
         below = f"{path}/{decode_name(entry.name)}"
         if USER.fullmatch(entry.name):
             found = _copies(fs, below, entry, snapshot_of(label, ""))
+        elif CHECKOUTS.fullmatch(entry.name):
+            found = _checkouts(fs, below, entry)
         elif UPLOADS.fullmatch(entry.name):
             found = _uploads(fs, below, entry)
         elif MANIFESTS.fullmatch(entry.name):
@@ -176,6 +183,15 @@ async def _manifests(fs: AsyncClient, path: str, manifests: DirEntry) -> AsyncIt
                 if (await fs.snapshots.get(named[2])).version == int(named[1]):
                     continue
             yield _Found(f"{path}/{named[0]}", parent, one.name)
+
+
+async def _checkouts(fs: AsyncClient, path: str, checkouts: DirEntry) -> AsyncIterator[_Found]:
+    """Yield the expired workspaces of local checkouts in a directory."""
+    parent = At(checkouts.view, checkouts.inode)
+    async for one in _directories(fs, parent, plus=True):
+        below = f"{path}/{decode_name(one.name)}"
+        if one.attr and one.view != parent.view and await renew_or_expire(fs, below, one.attr):
+            yield _Found(below, parent, one.name)
 
 
 async def _uploads(fs: AsyncClient, path: str, uploads: DirEntry) -> AsyncIterator[_Found]:
