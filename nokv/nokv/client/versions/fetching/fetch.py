@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import AsyncIterable, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Final
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import encode_name
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.branch import Branch
-from nokv.client.versions.fetching.local_folder import LocalFolder
+from nokv.client.versions.fetching.local_folder import LocalFolder, Vanished
 from nokv.client.versions.fetching.local_writer import LocalWriter
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
@@ -23,8 +25,11 @@ from nokv.client.versions.merging.repositories.reading import Reading
 from nokv.client.versions.merging.repositories.report import naming
 from nokv.client.versions.merging.repositories.writing import Writer
 from nokv.client.versions.trees import is_directory
-from nokv.errors import InvalidArgument, NokvError, NotSupported, ResultTooLarge
+from nokv.errors import InvalidArgument, NokvError, NotSupported, ResultTooLarge, SourceChanged
 from nokv.types.values import At
+
+TRIES: Final = 4
+"""Attempts to read a local repository while git repacks it."""
 
 _Files = Iterable[tuple[bytes, bytes | Path]]
 
@@ -54,9 +59,10 @@ class Fetch:
             StoredFolder(self._reading, self._core, self._options._replace(at_version=version), top)
             for top, version in states
         ]
-        original = LocalFolder(checkout) if checkout else rest[0]
         try:
-            return await self._reading.run(lambda: self._fetch(base, copy, original, changed))
+            if checkout:
+                return await self._reading.run(lambda: self._locally(base, copy, checkout, changed))
+            return await self._reading.run(lambda: self._fetch(base, copy, rest[0], changed))
         except ValueError as error:
             raise self._refusal(str(error), InvalidArgument) from None
         except ResultTooLarge as error:
@@ -65,6 +71,15 @@ class Fetch:
     def _refusal(self, reason: str, kind: type[NokvError] = NotSupported) -> NokvError:
         hint = f"get its files as a patch: nokv run --diff {self._name} --patch"
         return kind("copy {} cannot be fetched: {}", self._name, reason, hint=hint)
+
+    def _locally(
+        self, base: StoredFolder, copy: StoredFolder, checkout: Path, changed: set[bytes]
+    ) -> Fetched:
+        for _ in range(TRIES):
+            with suppress(Vanished):
+                return self._fetch(base, copy, LocalFolder(checkout), changed)
+        message = "the repository in {} keeps changing"
+        raise SourceChanged(message, str(checkout), hint="fetch again when git has finished")
 
     def _fetch(
         self,
@@ -86,7 +101,7 @@ class Fetch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))
             if isinstance(git, LocalFolder):
-                _write_locally(branch, files, LocalWriter(git.top))
+                _write_locally(branch, files, git.top)
             else:
                 self._write(branch, files, git)
         stores = (one.removeprefix(b"modules/") for one in own if one.startswith(b"modules/"))
@@ -106,10 +121,12 @@ class Fetch:
             wait(writer.replace(branch.ref, branch.tip + b"\n", nodes.get(branch.ref)))
 
 
-def _write_locally(branch: Branch, files: _Files, writer: LocalWriter) -> None:
-    for path, contents in files:
-        writer.add(path, contents)
-    for name, value in branch.kept.items():
-        writer.set_ref(name, value, b"")
-    if branch.tip != branch.old:
-        writer.set_ref(branch.ref, branch.tip, branch.old)
+def _write_locally(branch: Branch, files: _Files, git: Path) -> None:
+    with ExitStack() as stack:
+        writer = LocalWriter(git, stack)
+        for path, contents in files:
+            writer.add(path, contents)
+        for name, value in branch.kept.items():
+            writer.set_ref(name, value, b"")
+        if branch.tip != branch.old:
+            writer.set_ref(branch.ref, branch.tip, branch.old)

@@ -12,12 +12,17 @@ from msgspec.structs import replace
 
 from nokv.client.trees.local_files import attr_of
 from nokv.client.versions.fetching.stored_folder import node_of
+from nokv.client.versions.git import layout
 from nokv.client.versions.git.folder import is_directory, is_file, read_whole
 from nokv.types.merges import Node
 
 
+class Vanished(Exception):
+    """A file of the object store was listed, and git has repacked it since."""
+
+
 class LocalFolder:
-    """A `Folder` that lists each directory once. A file that has vanished since is empty."""
+    """A `Folder` that lists each directory once. Raises Vanished; other lost files are empty."""
 
     def __init__(self, top: Path) -> None:
         self.top = top
@@ -68,4 +73,6 @@ class LocalFolder:
         with suppress(FileNotFoundError), open(self._prefix + path, "rb") as file:
             file.seek(offset)
             return file.read(min(length, os.fstat(file.fileno()).st_size))
+        if layout.is_store(path):
+            raise Vanished
         return b""

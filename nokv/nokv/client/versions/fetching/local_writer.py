@@ -6,7 +6,7 @@ import os
 import shutil
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,15 +19,22 @@ LOCK_S: Final = 2.0
 
 
 class LocalWriter:
-    """Creates entries with the mode of `objects`; for root, also with its owner. It blocks."""
+    """Creates entries with the mode of `objects`; for root, also with its owner. It blocks.
 
-    def __init__(self, git: Path) -> None:
+    Until `stack` is closed, a repack keeps the new packs, to which no ref may lead yet.
+    """
+
+    def __init__(self, git: Path, stack: ExitStack) -> None:
+        self._stack = stack
         self._git, self._like = git, (git / "objects").stat()
 
     def add(self, path: bytes, contents: bytes | Path) -> None:
         """Create a file whose name is the hash of its contents."""
         target = self._git / os.fsdecode(path)
         self._make_directory(target.parent)
+        if target.suffix == ".pack":
+            (keep := target.with_suffix(".keep")).touch()
+            self._stack.callback(keep.unlink, missing_ok=True)
         fd, name = tempfile.mkstemp(prefix="tmp_", dir=target.parent)  # git gc knows this prefix
         try:
             self._fill(fd, contents, 0o444)
