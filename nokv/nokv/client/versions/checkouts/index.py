@@ -6,18 +6,17 @@ import hashlib
 import os
 import re
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.client.entries import st_ino
-from nokv.client.versions.checkouts.scan import MTIME, Scanner
+from nokv.client.versions.checkouts.scan import GIT, MTIME, Scanner
 from nokv.client.versions.checkouts.update import Manifest
 from nokv.client.versions.git.index import entry_offsets
 from nokv.errors import InvalidArgument
 from nokv.types.values import Caller
-
-INDEX: Final = b".git/index"
 
 _STATUS: Final = struct.Struct(">10I")
 """Begins an entry: ctime and mtime in two parts each, device, inode, mode, uid, gid and size."""
@@ -25,9 +24,9 @@ _LOW: Final = 0xFFFFFFFF
 _SECOND: Final = 10**9
 
 
-def hash_name(top: Path) -> str:
-    """Return the hash function of a checkout. The parser of dulwich would load too slowly."""
-    config = (top / ".git/config").read_bytes()
+def _hash_name(git: Path) -> str:
+    """Return the hash function of a repository. The parser of dulwich would load too slowly."""
+    config = (git / "config").read_bytes()
     return "sha256" if re.search(rb"(?im)^\s*objectformat\s*=\s*sha256", config) else "sha1"
 
 
@@ -37,7 +36,7 @@ def check_excluded(scanner: Scanner) -> None:
     git = scanner.top / ".git"
     for file in (git / "index", *git.glob("sharedindex.*")) if prefixes else ():
         with suppress(FileNotFoundError, ValueError):
-            rows = entry_offsets(file.read_bytes(), hashlib.new(hash_name(scanner.top)).digest_size)
+            rows = entry_offsets(file.read_bytes(), hashlib.new(_hash_name(git)).digest_size)
             tracked += [path for path, *_ in rows if (path + b"/").startswith(prefixes)]
     if tracked:
         message = "cannot exclude {}: git tracks it, and would see it as deleted"
@@ -45,15 +44,37 @@ def check_excluded(scanner: Scanner) -> None:
         raise InvalidArgument(message, os.fsdecode(tracked[0]), hint=hint)
 
 
-def index_for_copy(data: bytes, form: str, stored: Manifest, view: int, owner: Caller) -> bytes:
+class IndexFile(NamedTuple):
+    """The index of the checkout, or of a submodule or other repository in it."""
+
+    path: bytes
+    prefix: bytes
+    """Of the paths of its working files."""
+    hash_name: str
+
+
+def find_indexes(top: Path, stored: Manifest) -> Iterator[IndexFile]:
+    """Yield the indexes among the stored files."""
+    for path in [GIT, *(one for one in stored if one.endswith(b"/.git"))]:
+        with suppress(OSError, ValueError):
+            if (git := top / os.fsdecode(path)).is_file():
+                git = (git.parent / git.read_text().removeprefix("gitdir: ").strip()).resolve()
+            index = bytes(git.relative_to(top) / "index")
+            if index in stored and stored[index].inode:
+                yield IndexFile(index, path.removesuffix(GIT), _hash_name(git))
+
+
+def index_for_copy(
+    index: IndexFile, data: bytes, stored: Manifest, view: int, owner: Caller
+) -> bytes:
     """Give each entry that is clean in the checkout the status that a mount shows in the copy.
 
     The others keep their local inode, so git compares their contents. Raises ValueError.
     """
-    digest, written_ns = hashlib.new(form), stored[INDEX].stamp[MTIME]
+    digest, written_ns = hashlib.new(index.hash_name), stored[index.path].stamp[MTIME]
     made = bytearray(data[: -digest.digest_size])
     for path, at, _, _ in entry_offsets(data, digest.digest_size):
-        if (one := stored.get(path)) is None or not one.inode:
+        if (one := stored.get(index.prefix + path)) is None or not one.inode:
             continue
         c_s, c_ns, m_s, m_ns, device, inode, mode, _, _, size = _STATUS.unpack_from(data, at)
         _, local_size, mtime_ns, ctime_ns, local_inode = one.stamp

@@ -10,7 +10,7 @@ from pathlib import Path
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import Components
-from nokv.client.versions.checkouts.index import INDEX, check_excluded, hash_name, index_for_copy
+from nokv.client.versions.checkouts.index import check_excluded, find_indexes, index_for_copy
 from nokv.client.versions.checkouts.scan import Scanner, check_checkout
 from nokv.client.versions.checkouts.update import Update
 from nokv.client.versions.checkouts.workspace import Workspace
@@ -28,11 +28,11 @@ async def uploaded(
 
     async def adjust(copy: Components, view: int) -> None:
         contents = {}
-        if INDEX in stored:
-            data = await workspace.read(workspace.path_of(INDEX))
-            with suppress(ValueError, FileNotFoundError):  # git reports a damaged repository
-                made = index_for_copy(data, hash_name(scanner.top), stored, view, core.caller)
-                contents[*copy, *INDEX.split(b"/")] = made
+        for index in find_indexes(scanner.top, stored):
+            data = await workspace.read(workspace.path_of(index.path))
+            with suppress(ValueError):  # git reports a damaged one
+                made = index_for_copy(index, data, stored, view, core.caller)
+                contents[*copy, *index.path.split(b"/")] = made
         await workspace.write(contents)  # it also proves that the clone was made under the lock
 
     await asyncio.to_thread(_check, core, scanner)
