@@ -1,0 +1,47 @@
+"""`nokv run` in a git checkout on the local disk."""
+
+import pytest
+from tests.merging.git.project import ENVIRONMENT, PRELUDE
+from tests.posix.conftest import NOKV
+
+pytestmark = [pytest.mark.fuse, pytest.mark.mount]
+
+
+@pytest.fixture
+def shell(namespace, tmp_path):
+    for name, value in ENVIRONMENT.items():
+        namespace.set_variable(name, value)
+    namespace.nokv("mkdir", "-p", "-m", "1777", "/.nokv")
+    (tmp_path / "top").mkdir()
+    start = f'{PRELUDE}; nokv() {{ {" ".join(NOKV)} "$@"; }}; cd {tmp_path}/top'
+    return lambda script: namespace.shell(f"{start}; {script}").split()
+
+
+@pytest.mark.parametrize("form", ["sha1", "sha256"])
+def test_git_trusts_exactly_the_unchanged_files(shell, form):
+    """Unlike `git status`, `diff-files` lists each file whose status differs from the index."""
+    assert shell(f"""
+        export GIT_DEFAULT_HASH={form} GIT_INDEX_VERSION={4 if form == "sha256" else 2}
+        git init -q ../sub; (cd ../sub; commit s 0)
+        git init -q; git submodule -q add ../sub; commit a 0; commit b 0
+        touch -d tomorrow .git/index .git/modules/sub/index
+        cp -p b ../b; echo 1 > b; touch -r ../b b
+        nokv run --upload -- sh -c 'git -C sub diff-files; git diff-files --name-only'
+    """) == ["b"]
+
+
+@pytest.mark.parametrize("options", ["", "--upload --merge-if-ok", "--upload --accept-if-ok"])
+def test_a_refused_command_does_not_start(shell, options):
+    assert shell(f"git init -q; nokv run {options} -- echo started || echo $?") == ["2"]
+
+
+def test_the_own_cluster_needs_no_option_and_keeps_its_secret(shell, tmp_path):
+    assert shell(f"""
+        unset NOKV_CLUSTER; export XDG_DATA_HOME={tmp_path}/data; trap 'nokv down >&2' EXIT
+        nokv up --nodes 1 --free-ports --require-token | grep ^export > ../exports
+        git init -q; mkdir src; cd src; commit a 0
+        for name in x y; do nokv run --name $name -- touch $name & done; wait
+        (. ../../exports; nokv run --resume x -- sh -c 'pwd; echo $NOKV_TOKEN')
+        ls; nokv run --fetch x >&2; nokv run --fetch y >&2
+        git merge nokv/x/work nokv/y/work >&2; ls
+    """) == [f"{tmp_path}/top/src", "a", "a", "x", "y"]
