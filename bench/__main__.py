@@ -109,6 +109,7 @@ GROUPS: Final = {
     "replication": Group(features.ordering),
     "views": Group(features.views),
     "runs": Group(features.runs),
+    "checkouts": Group(features.checkout_starts, repeats=7),
     "merges": Group(features.merged, repeats=7),
     "coding-agents": Group(features.coding, repeats=7),
     "diff": Group(features.diffs),

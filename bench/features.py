@@ -17,7 +17,14 @@ from bench.harness.report import RESULTS, Row, save
 from bench.harness.run import Bench, raw_bucket, store_on
 from bench.harness.workloads import each
 from bench.replication import replication
-from bench.versions import coding_agents, merges, private_copies, views_in_apply, views_on_nodes
+from bench.versions import (
+    checkouts,
+    coding_agents,
+    merges,
+    private_copies,
+    views_in_apply,
+    views_on_nodes,
+)
 from nokv.objects.stores.local import LocalStore
 
 
@@ -125,6 +132,14 @@ async def runs(bench: Bench) -> None:
         async with nokv.connect(cluster.addresses) as fs:
             found = await private_copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
     bench.show("runs", private_copies.TITLE, found)
+
+
+async def checkout_starts(bench: Bench) -> None:
+    """Starts of `nokv run` in a local checkout, beside `cp -a`."""
+    with ExitStack() as stack:
+        addresses, folder = bench.cluster(stack, 3).addresses, bench.scratch(stack)
+        found = checkouts.rows(addresses, folder, bench.repeats)
+    bench.show("checkouts", checkouts.TITLE, found)
 
 
 async def merged(bench: Bench) -> None:
