@@ -6,13 +6,10 @@ and the expected one. For an unknown key it suggests the most similar known one.
 
 from __future__ import annotations
 
-import codecs
 import difflib
 import os
 import re
-import tomllib
 import typing
-import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -20,6 +17,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from nokv.errors import ConfigError, InvalidArgument
+from nokv.toml_file import read_toml
 from nokv.types import units
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.wire.address import is_loopback, parse_address
@@ -259,7 +257,8 @@ def load(
     `overrides` are flags such as `{"rpc.listen": "127.0.0.1:7101"}`. `environ` defaults to the
     process's environment. Raises ConfigError.
     """
-    table, sources = _read_file(path), dict[str, str]()
+    hint = "name the file with --config, or write one: nokv config example > node.toml"
+    table, sources = read_toml(path, hint), dict[str, str]()
     for key in _LEAVES:
         section, _, name = key.rpartition(".")
         target = table.get(section) if section else table
@@ -369,55 +368,6 @@ def full_path(text: str, where: str) -> str:
         return str(Path(text).expanduser())
     except RuntimeError as error:
         raise ConfigError(f"{where}: {text!r}: {error}", hint=hint) from None
-
-
-def _read_file(path: Path) -> dict[str, Any]:
-    text = ""
-    try:
-        text = _decode(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
-        return tomllib.loads(text)
-    except OSError as error:
-        message = f"{path}: {error.strerror}"
-        hint = "name the file with --config, or write one: nokv config example > node.toml"
-        raise ConfigError(message, hint=hint) from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path}: not UTF-8 text", hint="save it as UTF-8") from None
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        message = f"{path}: not TOML: {error}"
-        raise ConfigError(message, hint=_correction(text, str(error))) from None
-
-
-def _decode(data: bytes) -> str:
-    """Decode a text file. Editors on Windows begin it with a byte-order mark."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16")
-    return data.decode("utf-8-sig")
-
-
-def _correction(text: str, error: str) -> str:
-    """Return how to correct the line that a TOML error names, if it has a frequent mistake."""
-    found = re.search(r"at line (\d+)", error)
-    line = text.split("\n")[int(found[1]) - 1] if found else ""
-    odd = next((c for c in line if c > "~" and unicodedata.category(c) in _LOOKALIKES), "")
-    if odd:
-        name = unicodedata.name(odd, "control character").lower()
-        return f"the line has a {name} (U+{ord(odd):04X}): replace it with the plain character"
-    for pattern, hint in _CORRECTIONS.items():
-        if re.search(pattern, line):
-            return hint
-    return ""
-
-
-_LOOKALIKES: Final = frozenset({"Cc", "Cf", "Pf", "Pi", "Ps", "Zs"})
-"""Unicode categories of spaces and quotes that web pages and word processors insert."""
-
-_CORRECTIONS: Final = {
-    r"^\s*```": "remove the lines that begin with ```",
-    r"(?i)=\s*(true|false|yes|no|on|off)\b": "write true or false",
-    r"^\s*[\w.]+\s*:": "write NAME = VALUE",
-    r"=\s*[^\s\"'\[{]": 'put text in quotes: NAME = "VALUE"',
-}
-"""Hints by a pattern for the wrong line; the first match applies."""
 
 
 def _leaves() -> dict[str, Any]:

@@ -25,6 +25,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.types": set(),
     "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},
+    "nokv.toml_file": {"nokv.errors"},
     "nokv.user_folders": {"nokv.errors"},
     # The cluster of `nokv up`, for whoever looks for it: SDK and command line.
     "nokv.default_cluster": {"nokv.errors", "nokv.user_folders"},
@@ -52,7 +53,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
-    | {"nokv.concurrency", "nokv.default_cache", "nokv.mounts"},
+    | {"nokv.concurrency", "nokv.default_cache", "nokv.mounts", "nokv.toml_file"},
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
     | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
@@ -65,7 +66,8 @@ ARROWS: dict[str, set[str]] = {
     # The worker process of a node talks RPC like any client, through the client's connection.
     "nokv.server": VOCABULARY
     | {"nokv._guard", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
-    | {"nokv._signals", "nokv.concurrency", "nokv_replication", "nokv.backup", "nokv.monitoring"},
+    | {"nokv._signals", "nokv.concurrency", "nokv_replication", "nokv.backup", "nokv.monitoring"}
+    | {"nokv.toml_file"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
