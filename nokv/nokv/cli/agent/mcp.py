@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nokv.cli import output
+from nokv.cli import mount_paths, output
 from nokv.cli.arguments import add_action, add_at, add_flag, add_tls, set_command
-from nokv.cli.connection import connect_to, with_client
+from nokv.cli.connection import connect_to, own_cluster, with_client
+from nokv.cli.mount.run_checkout import use_own_cluster
 from nokv.cli.paths import new_path
-from nokv.errors import TokenRefused, UsageError
+from nokv.errors import NotPermitted, TokenRefused, UsageError
 
 if TYPE_CHECKING:
     from nokv.agent.verbs import Verbs
@@ -63,7 +68,10 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from nokv.wire.secret import is_scoped, token_from_environment
 
+    options.copy = "" if options.at else _find_copy(options)
     is_limited = options.root != "/" or is_scoped(token_from_environment().encode())
+    if options.write and options.copy and not is_limited:
+        is_limited, options.cluster_id = True, options.copy_cluster
     if options.write and (options.at or not (is_limited or options.listen)):
         message = "--write needs a token or the directory that agents may change, and no --at"
         raise UsageError(message, hint="nokv mcp --write --root /agents/a1")
@@ -77,10 +85,55 @@ def _run(options: argparse.Namespace) -> int:
 
 
 async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.agent.context import root_of
+    from nokv.agent.mcp.in_copy import verbs_in
     from nokv.agent.verbs import Verbs
 
-    await (fs.at(options.at).top() if options.at else fs.stat(options.root))
-    verbs = Verbs(fs, at=options.at or None)
+    if not options.copy or options.copy_cluster != await own_cluster(fs.core, options):
+        return await _offer(Verbs(fs, at=options.at or None), options)
+    only_copy = bool(getattr(options, "node_token", ""))  # the agent was not given this secret
+    try:
+        run = await fs.runs.get(options.copy)
+    except NotPermitted:
+        message = f"this is in the private copy {options.copy}, which has another owner"
+        raise NotPermitted(message, hint="give nokv mcp the same token as nokv run") from None
+    async with verbs_in(fs, run, write=options.write, only_copy=only_copy) as verbs:
+        options.root = root_of(verbs.fs)
+        return await _offer(verbs, options)
+
+
+def _find_copy(options: argparse.Namespace) -> str:
+    """Return the private copy that the agent works in, if any, and choose its cluster."""
+    from nokv.agent.mcp.in_copy import copy_with
+
+    for place in _working_places():
+        if name := copy_with(place.path):
+            options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER") or place.cluster
+            options.copy_cluster = place.cluster_id
+            if options.cluster == place.cluster:
+                use_own_cluster(options)
+                options.cluster_id = place.cluster_id
+            return name
+    return ""
+
+
+def _working_places() -> Iterator[mount_paths.Place]:
+    """Yield where this process and its ancestors work in mounts.
+
+    A client may start the server in any directory, and without its own variables.
+    """
+    process = Path("/proc/self")
+    with suppress(OSError):  # the parent of the first process is 0, and macOS has no /proc
+        while True:
+            with suppress(OSError, UsageError):
+                if place := mount_paths.find(str((process / "cwd").readlink())):
+                    yield place
+            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
+            process = Path("/proc", parent.decode())
+
+
+async def _offer(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> int:
+    await (verbs.fs.at(options.at).top() if options.at else verbs.fs.stat(options.root))
     if options.listen is None:
         from nokv.agent.mcp.stdio import serve
         from nokv.concurrency.unused_memory import free_regularly
