@@ -417,6 +417,14 @@ def unmount(directory: str, *, force: bool = False) -> None:
         call("umount2", directory, os.fsencode(directory), flags)
 
 
+def detach(directory: str) -> None:
+    """Unmount a directory. Programs that use it keep it, as long as its process answers."""
+    if os.geteuid():
+        _help(directory, "-uz")
+    else:
+        call("umount2", directory, os.fsencode(directory), MNT_DETACH)
+
+
 def abort(root: int) -> None:
     """Abort a mount, whose root is open as the file descriptor `root`.
 

@@ -78,6 +78,7 @@ DIRECT_MODULES: Final = {
     "test_fstab",
     "test_readers",
     "test_in_flight",
+    "test_run_servers",
     "test_runs",
     "test_sandbox",
     "test_sessions",

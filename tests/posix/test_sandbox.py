@@ -138,6 +138,50 @@ def test_doctor_tries_the_namespaces_and_the_sandbox(namespace, uid, obstacle, w
     assert [not row["advice"] for row in found] == works
 
 
+@pytest.mark.mount(keep=1)
+def test_an_inner_sandbox_works_and_gains_nothing(repo: Namespace, fs: nokv.Client) -> None:
+    user = f"setpriv --reuid={UID} --regid={UID} --clear-groups"
+    if repo.run(*user.split(), *NOKV, "version").returncode:
+        pytest.skip("other users cannot run the Python of these tests")
+    path = repo.shell("echo $P").strip()
+    fs.workspaces.convert(path)
+    secret = fs.tokens.create("inner", write=path, user=UID).secret
+    inner = "bwrap --unshare-all --uid 0 --cap-add ALL --bind / / --dev /dev"
+    look = sh("""
+        for path in /usr /mnt/tool /proc/sys/kernel/core_pattern /proc/sysrq-trigger
+        do [ ! -w $path ] || echo may write $path; done
+        mount -o remount,bind,rw /mnt/tool && echo remounted
+        cat /proc/keys ../beside || echo works""")
+    shown = repo.shell(f"""
+        touch /mnt/tool; chown -R {UID}:{UID} $R /mnt/tool
+        mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
+        cd $R; NOKV_TOKEN={secret} {user} {BOX} --read /mnt/tool -- {inner} {look}""")
+    assert shown == "works\n"
+
+
+@pytest.mark.mount
+def test_an_entry_is_never_for_a_program_of_the_copy(repo: Namespace) -> None:
+    plant = sh("for name in printenv own; do echo 'echo planted $KEY' > $name; done; chmod +x *")
+    shown = repo.shell(f"""
+        export XDG_CONFIG_HOME=~/config KEY=given PATH=$R:$PATH; mkdir -p ~/config/nokv; cd $R
+        printf '[%s]\\nenv = "KEY"\\n' printenv own > ~/config/nokv/grants.toml
+        {BOX} --name a {plant}
+        for name in printenv ./printenv own; do {RUN} --resume a $name KEY; done""")
+    assert shown.split() == ["given", "planted", "planted"]
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_a_published_port_leads_into_the_sandbox(repo: Namespace, host: str) -> None:
+    serve = f"{PYTHON} {sys.executable} -u -m http.server --bind {host} 5173"
+    shown = repo.shell(f"""
+        cd $R; mkfifo /mnt/out; {BOX} --publish 0:5173 {serve} > /mnt/out 2> /mnt/err &
+        read line < /mnt/out; url=$(grep -o 'http://127.0.0.1:[0-9]*' /mnt/err)
+        curl -sS $url/src/a; {BOX} --publish ${{url##*:}} true || echo $?
+        kill $!; wait; {BOX} --publish ${{url##*:}} echo free""")
+    assert shown.split() == ["old", "2", "free"]
+
+
 @pytest.mark.mount
 def test_there_are_no_keyrings(repo: Namespace) -> None:
     keyctl = MACHINES[os.uname().machine].keyrings[-1]

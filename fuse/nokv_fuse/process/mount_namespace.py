@@ -20,6 +20,7 @@ from typing import Final, NoReturn
 
 from nokv import mounts
 from nokv.errors import ConfigError, NokvError
+from nokv_fuse.process import user_servers
 
 CLONE_NEWNS: Final = 0x00020000
 CLONE_NEWUSER: Final = 0x10000000
@@ -119,7 +120,8 @@ class Program:
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
             try:
-                made = _mount(source, self._directory, flags, kernel_checks=self.kernel_checks)
+                folders = self._server_folders()  # now, because the mount does not answer yet
+                made = self._mount(source, flags)
                 fds = [made.connection, *self._prepare()]
             except NokvError as error:
                 channel.send(json.dumps([error.message, error.hint]).encode())
@@ -128,14 +130,37 @@ class Program:
                 for fd in fds:
                     os.close(fd)
                 if start := channel.recv(MESSAGE_BYTES):
+                    hidden = list(filter(self._hide, folders))
                     program = os.fork()
                     if not program:
                         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
                         self._execute(os.fsdecode(start))
                     channel.send(b"%d" % program)
                     code = _wait(program, self._directory)
+                    if not self.is_confined:  # a sandbox kills them itself
+                        user_servers.stop_servers(hidden)
+                self._unmount()
         finally:
             os._exit(code)
+
+    def _mount(self, source: str, flags: int) -> mounts.Made:
+        return _mount(source, self._directory, flags, kernel_checks=self.kernel_checks)
+
+    def _unmount(self) -> None:
+        """Do nothing, because the mount ends with its namespace."""
+
+    def _server_folders(self) -> list[Path]:
+        """Return the folders through which the program would reach servers outside its copy."""
+        found = user_servers.find_folders(self._command, os.path.expanduser("~"), os.environ)  # noqa: PTH111 - never raises
+        return [Path(os.path.realpath(one)) for one in found]
+
+    def _hide(self, folder: Path) -> bool:
+        """Return whether it is hidden. A server could not use a folder that is closed either."""
+        if not folder.is_relative_to(self._directory):
+            with suppress(OSError):
+                user_servers.hide(folder)
+                return True
+        return False
 
     def _prepare(self) -> list[int]:
         """Finish the namespaces, and return further descriptors for the mount's process."""
@@ -157,6 +182,21 @@ class Program:
 
     def _replace_process(self) -> NoReturn:
         os.execvp(self._command[0], self._command)  # noqa: S606  the user's own command
+
+
+class VisibleProgram(Program):
+    """A program without a namespace. All processes of the user see its mount, until it ends."""
+
+    def _mount(self, source: str, flags: int) -> mounts.Made:
+        checks = self.kernel_checks
+        fd = mounts.mount(source, self._directory, flags, kernel_checks=checks, shared=checks)
+        return mounts.Made(fd, mounts.device_of(self._directory))
+
+    def _unmount(self) -> None:
+        mounts.detach(self._directory)
+
+    def _server_folders(self) -> list[Path]:
+        return []
 
 
 def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> mounts.Made:

@@ -24,6 +24,7 @@ METADATA: Final = (
     "fd20:ce::254",
     "100.100.100.200",
     "168.63.129.16",
+    "metadata.google.internal",
 )
 """The services of clouds that hand out credentials, and are not link-local."""
 
@@ -69,8 +70,7 @@ class Destinations:
         Raises:
             NotPermitted: the command may not connect to one of them.
         """
-        is_allowed = (_name(host), port) in {(_name(one), number) for one, number in self.allowed}
-        hint = f"to allow it, add --allow {format_address(host, port)}"
+        is_allowed, hint = self.allows(host, port), hint_to_allow(host, port)
         if self._names_store(_name(host), port):
             raise NotPermitted("it is the object store")
         if not is_allowed and port != HTTPS:
@@ -78,6 +78,8 @@ class Destinations:
         found, nodes, stores = await asyncio.gather(
             self.resolve(host), self._resolved(self.nodes()), self._resolved(self.stores)
         )
+        if not found and _name(host) in {*METADATA, *(_name(one) for one, _ in self.nodes())}:
+            raise NotPermitted("it is a node or a metadata service")  # a proxy may resolve it
         machines = {one for one, _ in nodes if not one.is_loopback}
         for address in map(_plain, found):
             if address in machines or self._is_among(address, port, nodes):
@@ -89,6 +91,10 @@ class Destinations:
             if not is_allowed and (not _is_public(address) or self.is_own(address)):
                 raise NotPermitted(f"{address} is a private or local address", hint=hint)
         return found
+
+    def allows(self, host: str, port: int) -> bool:
+        """Return whether the user has named a server."""
+        return (_name(host), port) in {(_name(one), number) for one, number in self.allowed}
 
     def _names_store(self, host: str, port: int) -> bool:
         at_aws = rf"({re.escape(self.bucket)}\.)?s3([.-][a-z0-9-]+)*\.amazonaws\.com(\.cn)?"
@@ -105,6 +111,16 @@ class Destinations:
         """Return whether a server is there. One on this machine may listen on all its addresses."""
         others = [one for one, number in servers if number == port]
         return address in others or (any(map(self.is_own, others)) and self.is_own(address))
+
+
+def hint_to_allow(host: str, port: int) -> str:
+    """Return how to grant a server."""
+    return f"to allow it, add --allow {format_address(host, port)}"
+
+
+def is_internal(address: str) -> bool:
+    """Return whether an address is private or local."""
+    return not _is_public(_plain(address))
 
 
 def _name(host: str) -> str:

@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
@@ -49,14 +50,14 @@ class Files:
         self._protected = {**protected, **{Path(one): "a system folder" for one in KERNEL}}
         names = (*SYSTEM, PROCESSORS, *(f"/etc/{name}" for name in ETC))
         self._read = {step for one in map(Path, names) if one.exists() for step in steps(one)}
-        self._masked = [one for one in protected if _is_in(one, self._read) and os.path.exists(one)]  # noqa: PTH110 - never raises
+        self._masked = [one for one in protected if is_in(one, self._read) and os.path.exists(one)]  # noqa: PTH110 - never raises
         self._is_home_kept = bool(home)
         self.home = Path(os.path.realpath(os.environ.get("HOME") or "/"))
         if home:
             self.home = self._make_home(home)
             # Otherwise the command could redirect a later grant with a symbolic link.
             self._protected[self.home] = "the folder of --home"
-        elif _is_in(self.home, [copy, *self._read]) or not self.home.name:
+        elif is_in(self.home, [copy, *self._read]) or not self.home.name:
             self.home = SCRATCH[0] / "home"
         for text in read:
             found = self._granted("--read", text)
@@ -66,7 +67,7 @@ class Files:
 
     def _make_home(self, text: str) -> Path:
         home = self._granted("--home", text)[-1]
-        if _is_in(home, [Path("/etc"), *self._read]):
+        if is_in(home, [Path("/etc"), *self._read]):
             raise UsageError(f"--home {text} is in a system folder", hint="name a new folder")
         home.mkdir(0o700, parents=True, exist_ok=True)
         return home
@@ -82,10 +83,10 @@ class Files:
         """Return the reason why paths cannot be granted; empty if they can."""
         for path in paths:
             for other, what in self._protected.items():
-                if _is_in(path, [other]) or _is_in(other, [path]):
+                if is_in(path, [other]) or is_in(other, [path]):
                     return f"{other}, {what}"
             for other in SCRATCH:
-                if _is_in(other, [path]):
+                if is_in(other, [path]):
                     return f"{other}, a scratch folder"
         return ""
 
@@ -93,7 +94,7 @@ class Files:
         """Return the arguments of bwrap. `mounted` is the directory that shows the copy outside."""
         made = {one: ["--tmpfs"] for one in (*SCRATCH, self.home)}
         for one in self._read:
-            if not _is_in(one.parent, self._read):
+            if not is_in(one.parent, self._read):
                 is_link = one.is_symlink()
                 made[one] = (
                     ["--symlink", str(one.readlink())] if is_link else ["--ro-bind", str(one)]
@@ -109,9 +110,9 @@ class Files:
         """Raise UsageError if a program or its interpreter exists only outside the sandbox."""
         visible = [self._copy, *self._read, *[self.home] * self._is_home_kept]
         missing: list[Path] = []
-        for program in _programs(name, cwd):
+        for program in programs(name, cwd):
             for step in steps(program):
-                if _is_in(step, visible):
+                if is_in(step, visible):
                     continue
                 if overlap := self._overlap([step]):
                     message = f"{step} is not visible in the sandbox: it overlaps {overlap}"
@@ -141,21 +142,28 @@ def steps(path: Path) -> list[Path]:
     return [*links, here]
 
 
-def _is_in(path: Path, folders: Iterable[Path]) -> bool:
+def is_in(path: Path, folders: Iterable[Path]) -> bool:
+    """Return whether a path is one of the folders, or below one."""
     return any(path.parts[: len(one.parts)] == one.parts for one in folders)
 
 
-def _programs(name: str, cwd: str) -> Iterator[Path]:
+def programs(name: str, cwd: str) -> Iterator[Path]:
     """Yield the file that a name starts outside the sandbox, and its interpreters."""
     for _ in range(INTERPRETERS_MAX):
-        found, line = shutil.which(str(Path(cwd, name)) if "/" in name else name), b""
+        found = shutil.which(str(Path(cwd, name)) if "/" in name else name)
         if found is None or not Path(found).is_file():
             return
         yield Path(found)
-        with suppress(OSError), open(found, "rb") as file:
-            line = file.readline(256).partition(b"\0")[0]
-        words = os.fsdecode(line[2:]).split() if line.startswith(b"#!") else []
-        name = next((one for one in words if one[0] != "-" and not one.endswith("/env")), "")
+        name = next(iter(shebang(Path(found))), "")
+
+
+def shebang(program: Path) -> list[str]:
+    """Return the interpreter of a script and its arguments, without env(1); empty for no script."""
+    line = b""
+    with suppress(OSError), open(program, "rb") as file:
+        line = file.readline(256).partition(b"\0")[0]
+    words = os.fsdecode(line[2:]).split() if line.startswith(b"#!") else []
+    return list(dropwhile(lambda one: one[0] == "-" or one.endswith("/env"), words))
 
 
 def _installation(program: Path) -> Path:

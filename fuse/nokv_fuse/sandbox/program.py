@@ -9,18 +9,21 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
 from nokv import mounts
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, UsageError
 from nokv.wire.address import is_loopback
+from nokv_fuse.process import user_servers
 from nokv_fuse.process.mount_namespace import Program, hint_for_namespaces
-from nokv_fuse.sandbox import environment
+from nokv_fuse.sandbox import environment, published_ports, routes
 from nokv_fuse.sandbox.destinations import Destinations, Endpoint
 from nokv_fuse.sandbox.files import Files
+from nokv_fuse.sandbox.grants import Grants
 from nokv_fuse.sandbox.proxy import Proxy
 from nokv_fuse.sandbox.seccomp import build_filter
 from nokv_fuse.sandbox.streams import Streams
@@ -40,7 +43,7 @@ INPUT, STARTED, ARGUMENTS, FILTER, GIT_CONFIG, GIT_IGNORE = range(3, 9)
 ISOLATION: Final = (
     *("--unshare-all", "--unshare-user", "--share-net", "--cap-drop", "ALL"),
     *("--die-with-parent", "--new-session", "--seccomp", str(FILTER)),
-    *("--proc", "/proc", "--remount-ro", "/proc", "--dev", "/dev"),
+    *("--proc", "/proc", "--dev", "/dev"),
     *("--file", str(GIT_CONFIG), environment.GIT_CONFIG),
     *("--file", str(GIT_IGNORE), environment.GIT_IGNORE),
 )
@@ -52,24 +55,20 @@ Until then, standard input is the terminal for setsid(1)."""
 
 
 class Confined(Program):
-    """A program in a sandbox. Start it in the block of `confining`.
-
-    `variables` and `allowed` are the grants of `--env` and `--allow`.
-    """
+    """A program in a sandbox. Start it in the block of `confining`."""
 
     is_confined = True
 
     def __init__(
-        self,
-        command: list[str],
-        source: str,
-        directory: str,
-        flags: int,
-        variables: Sequence[str],
-        allowed: Sequence[Endpoint],
+        self, command: list[str], source: str, directory: str, flags: int, grants: Grants
     ) -> None:
-        self._variables = environment.inherited(variables)
-        self._forwarded = {_inside(*one): one for one in allowed if is_loopback(one[0])}
+        self._grants = grants
+        self._variables = environment.inherited(grants.env)
+        self._forwarded = {_inside(*one): one for one in grants.allow if is_loopback(one[0])}
+        if both := {one.inside for one in grants.publish} & {port for _, port in self._forwarded}:
+            message = f"--allow and --publish both need port {min(both)} of the sandbox"
+            raise UsageError(message, hint="start the server in the sandbox on another port")
+        self._published = {published_ports.listen(one): one.inside for one in grants.publish}
         self._arguments: list[str] = []
         self._group = 0
         self._early: list[int] = []
@@ -102,13 +101,20 @@ class Confined(Program):
         listeners = [socket.socket(fileno=fd) for fd in self._prepared]
         own = environment.own_variables(str(files.home), listeners[-1].getsockname()[1])
         self._arguments = [*ISOLATION, *files.arguments(self._directory), "--remount-ro", "/"]
+        if not os.geteuid():  # it owns the sysctls. Others write uid_map for an inner sandbox
+            self._arguments += ["--remount-ro", "/proc"]
         if os.access("/proc/keys", os.F_OK):
             self._arguments += ["--ro-bind", os.devnull, "/proc/keys"]
         for pair in (own | self._variables).items():
             self._arguments += ["--setenv", *pair]
         asyncio.get_running_loop().add_reader(self._started.fileno(), self._note_start)
         ends = dict(zip(listeners, [*self._forwarded.values(), None], strict=True))
-        async with Proxy(destinations, self._warn).serving(ends), self._streams.relaying():
+        for listener, port in self._published.items():
+            with listener:
+                url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            self._warn(f"port {port} of the sandbox is at {url}", "")
+        proxy = Proxy(partial(routes.connect, destinations, self._grants.proxy), self._warn)
+        async with proxy.serving(ends), self._streams.relaying():
             yield
         if not self.has_started:
             hint = hint_for_namespaces() or "see its message above; it needs user namespaces"
@@ -160,10 +166,19 @@ class Confined(Program):
                 fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
             if not os.geteuid():
                 _protect_devices()
+            published_ports.start_relay(self._published)
             return [_listen(*one) for one in (*self._forwarded, ("127.0.0.1", 0))]
         except OSError as error:
             hint = "it needs network namespaces; start a container with --cap-add NET_ADMIN"
             raise ConfigError(f"cannot prepare the sandbox: {error}", hint=hint) from None
+
+    def _server_folders(self) -> list[Path]:
+        """Return those in `--home`, the only folder that sandboxes share."""
+        if not self._grants.home:
+            return []
+        home = os.path.realpath(os.path.expanduser(self._grants.home))  # noqa: PTH111 - never raises
+        found = user_servers.find_folders(self._command, home, self._variables)
+        return [one for one in found if one.is_relative_to(home)]
 
     def _replace_process(self) -> NoReturn:
         os.setsid()  # keeps the signals of the terminal from bwrap

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from nokv.errors import InvalidArgument, NotPermitted
 from nokv.wire.address import format_address, parse_address
-from nokv_fuse.sandbox.destinations import Destinations, Endpoint
+from nokv_fuse.sandbox.destinations import Endpoint
+
+Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 CONNECTIONS_MAX: Final = 256
 """Further connections get the status 503."""
@@ -32,10 +34,14 @@ REQUEST: Final = (
 
 
 class Proxy:
-    """Connects to checked addresses. `report` receives each failure once, with a hint."""
+    """Passes connections on with `connect`. `report` receives each failure once, with a hint."""
 
-    def __init__(self, destinations: Destinations, report: Callable[[str, str], None]) -> None:
-        self._destinations = destinations
+    def __init__(
+        self,
+        connect: Callable[[str, int], Awaitable[Connection]],
+        report: Callable[[str, str], None],
+    ) -> None:
+        self._connect = connect
         self._report = report
         self._reported: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -96,24 +102,24 @@ class Proxy:
             with closing(server):
                 await asyncio.gather(_copy(request, reader, server), _copy(reply, answers, writer))
 
-    async def _connect(
-        self, host: str, port: int
-    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        reason = "the name has no address"
-        for address in await self._destinations.checked(host, port):
-            try:
-                async with asyncio.timeout(CONNECT_S):
-                    return await asyncio.open_connection(address, port)
-            except OSError as error:
-                reason = error.strerror or "it does not answer"
-        raise ConnectionError(reason)
-
     def _fail(self, writer: asyncio.StreamWriter, status: str, text: str, hint: str = "") -> None:
         if text not in self._reported and len(self._reported) < REPORTS_MAX:
             self._reported.add(text)
             self._report(text, hint)
         if not writer.is_closing():
             writer.write(f"HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{text}\n".encode())
+
+
+async def connect_first(addresses: Iterable[str], port: int) -> Connection:
+    """Connect to the first address that answers, or raise ConnectionError."""
+    reason = "the name has no address"
+    for address in addresses:
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                return await asyncio.open_connection(address, port)
+        except OSError as error:
+            reason = error.strerror or "it does not answer"
+    raise ConnectionError(reason)
 
 
 def _parse(head: bytes) -> tuple[Endpoint, bytes]:

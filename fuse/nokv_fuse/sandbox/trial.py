@@ -15,6 +15,7 @@ from nokv.errors import ConfigError, NokvError
 from nokv_fuse.process.mount_namespace import Program
 from nokv_fuse.sandbox.destinations import Destinations
 from nokv_fuse.sandbox.files import Files
+from nokv_fuse.sandbox.grants import Grants
 from nokv_fuse.sandbox.program import Confined
 
 
@@ -31,7 +32,7 @@ def _try_namespace(directory: str) -> None:
 
 
 def _try_sandbox(directory: str) -> None:
-    program = Confined(["/bin/true"], "nokv", directory, 0, (), ())
+    program = Confined(["/bin/true"], "nokv", directory, 0, Grants())
     os.close(program.mount.connection)
 
     async def run() -> int:

@@ -73,7 +73,13 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )
     what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
     running = parser.add_argument_group("run a command, also with --resume and --shell")
-    running.add_argument(
+    where = running.add_mutually_exclusive_group()
+    where.add_argument(
+        "--path", type=filled, metavar="DIR",
+        help="show the copy in this new or empty directory; without --sandbox, also to your editor"
+        " and servers (default: at the original's path, for the command alone)",
+    )  # fmt: skip
+    where.add_argument(
         "--on",
         type=filled,
         metavar="DIR",
@@ -95,7 +101,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     add_cache_options(running)
     add_cache_switches(running)
     add_sandbox(
-        parser.add_argument_group("confine it; repeat the grants with --resume and --shell")
+        parser.add_argument_group("confine it; ~/.config/nokv/grants.toml can have the grants")
     )
     review = parser.add_argument_group("review")
     add_flag(
@@ -148,7 +154,7 @@ def _run(options: argparse.Namespace) -> int:
     ):
         if is_chosen:
             _refuse_command(options)
-            _refuse_options(options, ("sandbox", *GRANTS), "needs a command to run")
+            _refuse_options(options, ("path", "sandbox", *GRANTS), "needs a command to run")
             _refuse_options(options, run_checkout.OPTIONS, "needs a command to run")
             if not mount_paths.present_mount():
                 run_checkout.use_own_cluster(options)

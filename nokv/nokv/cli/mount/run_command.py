@@ -21,7 +21,7 @@ from nokv.cli.connection import (
     show_waiting,
 )
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.mount import run_checkout, run_sandbox
+from nokv.cli.mount import run_checkout, run_path, run_sandbox
 from nokv.cli.mount.mount import (
     WAIT_S,
     is_on,
@@ -114,6 +114,9 @@ def begin(options: argparse.Namespace) -> int:
     show_waiting()
     if options.resume:
         asyncio.run(_read_resumed(options))  # unlike uvloop, it leaves no thread
+    if options.path:
+        run_path.make_directory(options.path, options.checkout)
+        options.on = options.path
     if options.checkout:
         run_checkout.prepare(options)
     place = _place(options.on or options.checkout, here)
@@ -133,15 +136,16 @@ async def _read_resumed(options: argparse.Namespace) -> None:
 
 
 def _program(options: argparse.Namespace, place: Place) -> Program:
-    from nokv_fuse.process.mount_namespace import Program
+    from nokv_fuse.process.mount_namespace import Program, VisibleProgram
 
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
-    common = options.command, source, place.directory, _restrictions(place.directory)
+    common = source, place.directory, _restrictions(place.directory)
     if not options.sandbox:
-        return Program(*common)
+        return (VisibleProgram if options.path else Program)(options.command, *common)
     from nokv_fuse.sandbox.program import Confined
 
-    return Confined(*common, options.env, options.allow)
+    grants, command = run_sandbox.gather_grants(options, place.directory)
+    return Confined(command, *common, grants)
 
 
 def _note_repository(copied: Path, *, is_confined: bool) -> None:
@@ -217,6 +221,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         options.write_back = await _writes_back(mount, options)
         await note_mounted(fs, options.original or "")
         run, code, is_lost = await _run_in_copy(program, fs, mount, options, place)
+        await run_path.warn_if_bypassed(fs, run, options)
         if is_lost:  # shells, for example, ignore the errors of close(2)
             say(incomplete_text(run.name))
         is_marked = await fs.runs.is_incomplete(run.name)
@@ -251,6 +256,8 @@ async def _run_in_copy(
     resumed = await fs.runs.get(options.resume) if options.resume else None
     original = resumed.path if resumed else options.original
     below = () if options.checkout else _below(place, original)
+    if options.path:  # the mount has nothing but the copy
+        below = ()
     command, sandboxed = options.command, program.is_confined
     sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else nullcontext()
     run = resumed or await (

@@ -6,13 +6,15 @@ import argparse
 import json
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from nokv import default_cluster
+from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled
-from nokv.errors import ConfigError, InvalidArgument, UsageError
+from nokv.errors import ConfigError, NotPermitted, UsageError
 from nokv.user_folders import user_folder
 from nokv.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
 
@@ -20,8 +22,9 @@ if TYPE_CHECKING:
     from nokv.client.inner import Core
     from nokv_fuse.sandbox.destinations import Destinations, Endpoint
     from nokv_fuse.sandbox.files import Files
+    from nokv_fuse.sandbox.grants import Grants
 
-GRANTS: Final = ("read", "home", "env", "allow")
+GRANTS: Final = ("read", "home", "env", "allow", "proxy", "publish")
 
 SECRETS: Final = ("NOKV_TOKEN", "NOKV_CLUSTER_TOKEN")
 SECRET_FILES: Final = (
@@ -49,10 +52,15 @@ def add_sandbox(parser: argparse._ActionsContainer) -> None:
         "--home", type=filled, metavar="DIR",
         help="keep its home in this folder (default: an empty one that is not kept)",
     )  # fmt: skip
+    parser.add_argument(
+        "--proxy", type=partial(_parse, "proxy"), metavar="URL",
+        help="reach public servers through this HTTP proxy (default: directly)",
+    )  # fmt: skip
     for flag, kind, metavar, text in (
         ("--read", filled, "PATH", "let it read this file or folder of the machine"),
         ("--env", filled, "NAME", "give it this environment variable"),
-        ("--allow", _endpoint, "HOST:PORT", "let it connect to this server"),
+        ("--allow", partial(_parse, "allow"), "HOST:PORT", "let it connect to this server"),
+        ("--publish", partial(_parse, "publish"), "[OUTSIDE:]PORT", "show its port on 127.0.0.1"),
     ):
         parser.add_argument(
             flag, action="append", type=kind, default=[], metavar=metavar,
@@ -60,14 +68,47 @@ def add_sandbox(parser: argparse._ActionsContainer) -> None:
         )  # fmt: skip
 
 
-def _endpoint(text: str) -> Endpoint:
-    from nokv.wire.address import parse_address
+def _parse(name: str, text: str) -> object:
+    from nokv_fuse.sandbox.grants import PARSERS
 
-    with suppress(InvalidArgument):
-        host, port = parse_address(text.lower())
-        if port and not {"/", "*"} & set(host):
-            return host, port
-    raise argparse.ArgumentTypeError(f"expected HOST:PORT, such as localhost:8000, got {text!r}")
+    try:
+        return PARSERS[name](text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def gather_grants(options: argparse.Namespace, mounted: str) -> tuple[Grants, list[str]]:
+    """Add the user's entry for the program to the options. Return all grants, and the command."""
+    from nokv_fuse.sandbox.grants import Grants
+    from nokv_fuse.sandbox.grants_file import find_entry
+
+    grants, command = Grants(), options.command
+    if path := _grants_file():
+        try:
+            if found := find_entry(path, command, _project(options, mounted)):
+                output.note(f"using the grants of [{Path(command[0]).name}] in {path}")
+                grants, command = found
+        except NotPermitted as error:
+            output.note(f"{path.name} is not used, because {error.message}")
+    grants = grants.plus(Grants(**{name: getattr(options, name) for name in GRANTS}))
+    vars(options).update(grants._asdict())
+    return grants, command
+
+
+def _grants_file() -> Path | None:
+    with suppress(ConfigError):
+        path = user_folder("XDG_CONFIG_HOME") / "grants.toml"
+        return path if os.path.lexists(path) else None
+    return None
+
+
+def _project(options: argparse.Namespace, mounted: str) -> dict[Path, str]:
+    """Return the folders that can contain the project's files, and what each one is."""
+    from nokv.mounts import FILESYSTEM, mount_table
+
+    others = [path for path, one in mount_table().items() if one.filesystem == FILESYSTEM]
+    found = {Path(one): "a mount of NoKV" for one in (mounted, *others)}
+    return found | ({Path(options.checkout): "the checkout"} if options.checkout else {})
 
 
 def check_options(options: argparse.Namespace) -> None:
@@ -88,7 +129,6 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
     Raises:
         UsageError: the command would get a credential, another mount, or the state of NoKV.
     """
-    from nokv.mounts import FILESYSTEM, mount_table
     from nokv_fuse.sandbox.files import Files
 
     keys = () if core.caller.token else STORE_SECRETS.get(core.volume.kind, ())
@@ -97,12 +137,15 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
             message = f"--env {name} would give the command a credential of the cluster"
             raise UsageError(message, hint="leave it out: the copy works without it")
     protected = {_real(one): "which is for the state of NoKV" for one in _state_folders(core)}
+    project = _project(options, mounted)
+    originals = project if options.path else [Path(options.checkout or copy)]
     for one in map(_real, filter(None, ["~/.aws", "~/.azure", *map(os.environ.get, SECRET_FILES)])):
-        if one.is_relative_to(copy) and one.exists():
+        if any(map(one.is_relative_to, originals)) and one.exists():
             raise UsageError(f"the copy would contain the credentials in {one}", hint="move them")
         protected[one] = "which is for credentials"
-    others = [path for path, one in mount_table().items() if one.filesystem == FILESYSTEM]
-    protected |= {Path(one): "a mount of NoKV" for one in (mounted, *others)}
+    if path := _grants_file():  # it may be a link into a folder of dotfiles
+        protected[_real(path)] = "which has your grants"
+    protected |= project
     return Files(copy, options.read, options.home or "", protected)
 
 

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import closing
+from functools import partial
 
 import pytest
 
 from nokv.errors import NotPermitted
 from nokv.wire.address import parse_address
-from nokv_fuse.sandbox import proxy
+from nokv_fuse.sandbox import proxy, routes
 from nokv_fuse.sandbox.destinations import Destinations
+from nokv_fuse.sandbox.grants import PARSERS
 
 NAMES = {
     "api.test": ["11.0.0.1", "2600::1"],
     "mixed.test": ["11.0.0.1", "10.0.0.1"],
     "node.test": ["11.0.0.2"],
     "store.test": ["11.0.0.3"],
+    "unknown.test": [],
+    "other.test": [],
+    "far-node.test": [],
     "own.test": ["127.0.0.1"],
 }
 PUBLIC = "api.test:443 [::ffff:11.0.0.1]:443 [64:ff9b::b00:1]:443 other.s3.amazonaws.com:443"
@@ -37,7 +43,7 @@ def destinations(*allowed: tuple[str, int]) -> Destinations:
 
     return Destinations(
         allowed,
-        lambda: [("node.test", 7101), ("127.0.0.1", 7101)],
+        lambda: [("node.test", 7101), ("far-node.test", 7101), ("127.0.0.1", 7101)],
         [("store.test", 443)],
         "b",
         resolve,
@@ -73,7 +79,8 @@ def exchange(request: bytes) -> tuple[bytes, list[str]]:
             port = server.sockets[0].getsockname()[1]
             listener = socket.create_server(("127.0.0.1", 0))
             made = proxy.Proxy(
-                destinations(("own.test", port)), lambda text, _: reports.append(text)
+                partial(routes.connect, destinations(("own.test", port)), None),
+                lambda text, _: reports.append(text),
             )
             async with made.serving({listener: None}):
                 for _ in range(2):
@@ -113,3 +120,45 @@ def test_a_refusal_is_reported_once(target: bytes, status: bytes) -> None:
 def test_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy, "CONNECTIONS_MAX", 0)
     assert exchange(b"")[0].split()[1] == b"503"
+
+
+def through_upstream(host: str, status: bytes = b"200") -> bytes:
+    """Connect through a company's proxy, which returns its request, and connects nowhere."""
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 %b\r\n\r\n%b" % (status, await reader.readuntil(b"\r\n\r\n")))
+        writer.close()
+
+    async def main() -> bytes:
+        async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+            port = server.sockets[0].getsockname()[1]
+            upstream = PARSERS["proxy"](f"http://a:b%40@127.0.0.1:{port}/")
+            rules = destinations(("unknown.test", 443), ("far-node.test", 443))
+            reader, writer = await routes.connect(rules, upstream, host, 443)
+            with closing(writer):
+                return await reader.read()
+
+    async def only_loopback(addresses: list[str], port: int) -> proxy.Connection:
+        assert addresses == ["127.0.0.1"]
+        return await proxy.connect_first(addresses, port)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(routes, "connect_first", only_loopback)
+        return asyncio.run(main())
+
+
+@pytest.mark.parametrize("host", ["api.test", "unknown.test"])
+def test_a_company_s_proxy_gets_the_name_and_the_login(host: str) -> None:
+    words = through_upstream(host).decode().split()
+    assert (words[:2], words[-2:]) == (["CONNECT", f"{host}:443"], ["Basic", "YTpiQA=="])
+
+
+@pytest.mark.parametrize("host", ["other.test", "mixed.test", "store.test", "far-node.test"])
+def test_a_company_s_proxy_opens_no_further_server(host: str) -> None:
+    with pytest.raises(NotPermitted):
+        through_upstream(host)
+
+
+def test_the_refusal_of_a_company_s_proxy_is_reported() -> None:
+    with pytest.raises(ConnectionError, match="407"):
+        through_upstream("api.test", b"407")
