@@ -26,6 +26,7 @@ OLDEST_TORCH_LOCK := requirements/oldest-torch.lock
 LOWEST_LOCK := requirements/lowest.lock
 SPARK_LOCK := requirements/spark.lock
 ANSIBLE_LOCK := requirements/ansible.lock
+AIDER_LOCK := requirements/agents/aider.lock
 SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
 PROJECT := $(VENV)/.project
@@ -42,6 +43,8 @@ install = $(UV_INSTALL) --require-hashes -r $(1) || { echo "== uv has failed: tr
 
 UV_COMPILE = $(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url \
 	--no-header --python-version 3.11 $(if $(UPGRADE),--upgrade)
+
+NPM_OPTIONS := --ignore-scripts --no-audit --no-fund --loglevel error --omit-lockfile-registry-resolved
 
 # Worker processes of pytest: many tests wait for timers, so three keep two cores busy.
 JOBS ?= 3
@@ -267,10 +270,12 @@ test-kernels: venv
 	@sh tests/kernels/boot.sh $(BIN)/python -m pytest --target test-kernels -v --timeout 1200 \
 		tests/posix/test_modes.py $(ARGS)
 
-$(VENV)/ansible/.installed: $(ANSIBLE_LOCK) | $(STAMP)
-	@echo "== installing $< in $(@D)"
+$(VENV)/ansible/.installed: $(ANSIBLE_LOCK)
+$(VENV)/agents/aider/.installed: $(AIDER_LOCK)
+$(VENV)/ansible/.installed $(VENV)/agents/aider/.installed: | $(STAMP)
+	@echo "== installing $^ in $(@D)"
 	@$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(@D)
-	@$(UV_INSTALL) --require-hashes --exact --compile-bytecode -r $<
+	@$(UV_INSTALL) --require-hashes --exact --compile-bytecode -r $^
 	@touch $@
 
 ## make test-hosts   the playbook and the manual's deployment on four machines with systemd; as root
@@ -278,6 +283,19 @@ $(VENV)/ansible/.installed: $(ANSIBLE_LOCK) | $(STAMP)
 test-hosts: $(VENV)/ansible/.installed
 	@for packages in hosts promtool; do sh deploy/system-packages.sh $$packages >/dev/null; done
 	@$(BIN)/python -m pytest --target test-hosts --timeout 1800 --durations 10 tests/hosts $(ARGS)
+
+# The agents call their makers when they start, and the install script of OpenCode starts it.
+$(VENV)/agents/.installed: requirements/agents/package.json requirements/agents/package-lock.json | $(STAMP)
+	@sh deploy/system-packages.sh agents >/dev/null
+	@echo "== installing $< in $(@D)"
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci $(NPM_OPTIONS) && HOME="$$PWD/home" unshare --net npm rebuild --loglevel error
+	@touch $@
+
+## make test-agents  Codex, aider and OpenCode in private copies, with a scripted model; as root
+.PHONY: test-agents
+test-agents: $(VENV)/agents/.installed $(VENV)/agents/aider/.installed
+	@$(BIN)/python -m pytest --target test-agents --timeout 900 --durations 5 tests/agents $(ARGS)
 
 # The servers that `make test-stores` starts, one after the other.
 SERVERS ?= minio minio-2024 seaweedfs garage ceph azurite
@@ -416,6 +434,8 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(SPARK_LOCK) requirements/spark.in
 	@$(UV_COMPILE) --output-file $(ANSIBLE_LOCK) requirements/ansible.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
+	@$(UV_COMPILE) --output-file $(AIDER_LOCK) requirements/agents/aider.in
+	@cd requirements/agents && npm install --package-lock-only $(NPM_OPTIONS)
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.
 CSI_SPEC := github.com/container-storage-interface/spec@v1.13.0

@@ -5,6 +5,7 @@
 #   system-packages.sh bench     that, and strace, which counts syncs
 #   system-packages.sh fuse      that Python, and what builds pyfuse3
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
+#   system-packages.sh agents    that Python, npm, and the programs that the tests of coding agents run
 #   system-packages.sh console   that Python, Chromium with a font, git, and npm, which fetches axe-core
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
 #   system-packages.sh hosts     that Python, and what builds and reaches Debian machines for tests
@@ -97,6 +98,17 @@ if [ "${1:-build}" = hosts ]; then
     [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || set -- "$@" debian-archive-keyring
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing, so no machines are booted: $*" >&2
+    fi
+fi
+
+if [ "${1:-build}" = agents ]; then
+    set --
+    for pair in git npm tmux bwrap:bubblewrap fusermount3:fuse3 ip:iproute2; do
+        command -v "${pair%:*}" >/dev/null || set -- "$@" "${pair#*:}"
+    done
+    if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
+        echo "Missing for the tests of coding agents (Debian, Ubuntu: apt install $*)" >&2
+        exit 1
     fi
 fi
 

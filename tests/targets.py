@@ -16,6 +16,7 @@ MARKERS = {
     "libraries": "test-libraries",
     "kernels": "test-kernels",
     "hosts": "test-hosts",
+    "agents": "test-agents",
     "planted": "bugs",
     "stock": "bugs",
     "images": "test-images",
@@ -37,7 +38,7 @@ If a test has several of these markers, a case remains only if each of them keep
 
 TARGETS = ("test", *dict.fromkeys(MARKERS.values()))
 
-NO_SKIPS = {"test-console", "test-jobs", "test-libraries", "test-kernels"}
+NO_SKIPS = {"test-agents", "test-console", "test-jobs", "test-libraries", "test-kernels"}
 """These targets install what their tests need, so a skip is a failure."""
 
 

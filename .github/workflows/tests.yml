@@ -53,6 +53,7 @@ jobs:
           - test-pythons
           - test-kernels
           - test-hosts
+          - test-agents
           - bugs
           - soak
     steps:
