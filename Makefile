@@ -139,6 +139,7 @@ proof: venv
 ## make test-jobs    the whole work of users, with real programs and the recipes of the manual
 .PHONY: test-jobs
 test-jobs: $(VENV)/libraries/.installed
+	@sh deploy/system-packages.sh nginx >/dev/null
 	@for name in aws duckdb; do $(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
 	@$(<D)/bin/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
 
@@ -366,7 +367,7 @@ demo-down: $(PROJECT)
 ## make bench        speed tables, goals and JSON in bench/results: ARGS="commands --against DIR"
 .PHONY: bench
 bench: venv
-	@sh deploy/system-packages.sh bench >/dev/null
+	@for packages in bench nginx; do sh deploy/system-packages.sh $$packages >/dev/null; done
 	@$(BIN)/python -m bench $(ARGS)
 
 ## make campaign     `make test-long`, then many seeds and images of 2 GiB: SEEDS=200 FIRST_SEED=0

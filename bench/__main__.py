@@ -8,6 +8,7 @@
     python -m bench commands programs --charts docs/images
     python -m bench programs --work create --work tar --work git-clone
     python -m bench commands programs --round-trip-ms 1    with a delay on every link; needs root
+    python -m bench shared-cache               the GETs that remain with three shared caches
     python -m bench s3-clients                 obstore and aioboto3 at a distance
     python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
     python -m bench backup-creates backup-restore
@@ -49,6 +50,7 @@ from bench.cluster import commands, continuous, fair_share, nodes, rust_workload
 from bench.data import exports, gateway, imports, s3_clients, tokens
 from bench.fleet import data as fleet_data
 from bench.fleet import nodes as fleet_nodes
+from bench.fleet import shared_cache
 from bench.harness import network
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
@@ -82,6 +84,7 @@ class Group(NamedTuple):
 
 
 GROUPS: Final = {
+    "shared-cache": Group(shared_cache.run, 1.0, 1),
     "distance": Group(distance.run, 1.0, 5),
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),

@@ -49,6 +49,7 @@ GOALS: Final = (
         "distant, stream / safetensors / shards, time",
         *(JUICEFS, "distance", {"stream": 0.76, "safetensors": 0.74, "shards": 0.99}),
     ),
+    Goal("distant, shuffled from warm shared caches, time", JUICEFS, "distance", {"shared": 0.35}),
     Goal("distant, checkpoint / cp -r, time", JUICEFS, "distance", {"checkpoint": 0.9, "cp": 1}),
     Goal(
         "distant, parquet / log lines / sqlite, time",

@@ -27,7 +27,7 @@ class Distant:
         self.endpoint = f"http://{process.stdout.readline().strip()}"
 
     def counts(self) -> dict[str, int]:
-        """Return the requests `gets` and `puts`, and the bytes `down` and `up`, since its start."""
+        """Return all `gets`, those of `blocks`, the `puts`, and the bytes `down` and `up`."""
         return self._ask("")
 
     def set_tail(self, tail_ms: int) -> None:

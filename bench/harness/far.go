@@ -18,13 +18,14 @@ import (
 	"net/url"
 	"os"
 	"sync"
+	"strings"
 	"sync/atomic"
 	"time"
 )
 
 const bytesPerSecond = 80e6
 
-var requests, gets, puts, down, up, delay, tail atomic.Int64
+var requests, gets, blocks, puts, down, up, delay, tail atomic.Int64
 
 type paced struct {
 	io.ReadCloser
@@ -73,12 +74,15 @@ func main() {
 					value.Store(int64(wait))
 				}
 			}
-			fmt.Fprintf(w, `{"gets":%d,"puts":%d,"down":%d,"up":%d}`, gets.Load(), puts.Load(), down.Load(), up.Load())
+			fmt.Fprintf(w, `{"gets":%d,"blocks":%d,"puts":%d,"down":%d,"up":%d}`, gets.Load(), blocks.Load(), puts.Load(), down.Load(), up.Load())
 			return
 		}
 		switch r.Method {
 		case "GET":
 			gets.Add(1)
+			if strings.Contains(r.URL.Path, "/blocks/") {
+				blocks.Add(1)
+			}
 		case "PUT":
 			puts.Add(1)
 		}

@@ -12,11 +12,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from bench.fleet import shared_cache
 from bench.harness import job_loads as job
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
@@ -56,6 +57,7 @@ class Write(NamedTuple):
 LOADS: Final[dict[str, Read | Write]] = {
     "in-order": Read("{} samples in order", job.samples, job.in_order, 300),
     "shuffled": Read("{:,} shuffled samples, 8 readers", job.samples, job.epoch, 1000),
+    "shared": Read("{:,} shuffled samples, warm shared caches", job.samples, job.epoch, 1000),
     "large-epoch": Read(
         f"epoch of {{}} MiB with --memory {job.SMALL_MEMORY_MIB}MiB",
         *(job.more_samples, job.epoch, 10 * job.SMALL_MEMORY_MIB),
@@ -127,6 +129,17 @@ class _Volumes:
             yield top
         shutil.rmtree(folder)
 
+    @contextmanager
+    def warm_caches(self) -> Iterator[None]:
+        """Let new mounts find the samples in shared caches."""
+        folder, (build, addresses) = (
+            self.prepare(LOADS["shared"], self.columns),
+            self._clusters[NOKV],
+        )
+        with shared_cache.using(self._path / "shared", addresses):
+            build.nokv("warm", f"/{folder.name}", "--cluster", addresses)
+            yield
+
     def prepare(self, load: Read | Write, columns: Sequence[str]) -> Path:
         """Return the local folder of a load's data. For a read, the volumes get it too."""
         folder = self._path / load.data.__name__ if load.data else self._path
@@ -157,7 +170,11 @@ async def run(bench: Bench) -> list[Line]:
         return []
     with ExitStack() as stack:
         volumes = _Volumes(bench, stack)
-        found = [_measure(bench, volumes, name) for name in LOADS if name in (bench.works or LOADS)]
+        found = []
+        for name in (one for one in LOADS if one in (bench.works or LOADS)):
+            is_shared = name == "shared" and NOKV in volumes.columns
+            with volumes.warm_caches() if is_shared else nullcontext():
+                found.append(_measure(bench, volumes, name))
     columns = ["what", "system", "s", "requests", "MiB", f"time of {NOKV} / system"]
     rows = [row for one in found for row in one.rows()]
     print_table(f"{TITLE}: {DELAYS}", bench.facts, columns, rows)

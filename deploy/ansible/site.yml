@@ -67,6 +67,9 @@
         _holder: [client, "{{ nokv_client | default(inventory_hostname) }}"]
         _tls: "{{ _client_tls }}"
         _owner: root
+    - name: Provide the certificates of the shared caches
+      ansible.builtin.include_tasks: tasks/cache_certificates.yml
+      when: _caches | length > 0
 
 - name: Update one node at a time
   hosts: nokv_nodes
@@ -89,5 +92,8 @@
       when: not (_is_installed or _is_node)
     - name: Write the environment
       ansible.builtin.import_tasks: tasks/environment.yml
+    - name: Set up the shared cache
+      ansible.builtin.include_tasks: tasks/cache.yml
+      when: nokv_cache is defined
     - name: Set up the mounts
       ansible.builtin.import_tasks: tasks/mounts.yml

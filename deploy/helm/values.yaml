@@ -109,6 +109,19 @@ gateway:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
 
+cache:
+  # The number of shared caches. The image then needs nginx: see deploy/Dockerfile.
+  replicas: 0
+  # A Secret with ca.crt, and with tls.crt and tls.key for *.nokv-cache.NAMESPACE.svc.
+  tlsSecret: ""
+  # The contents of each cache, and the size of its volume, which must be somewhat larger.
+  size: 90GiB
+  storage: 100Gi
+  storageClass: ""
+  nodeSelector: {kubernetes.io/os: linux}
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+
 monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
   prometheus: false

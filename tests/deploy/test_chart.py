@@ -239,3 +239,19 @@ def test_gateways_get_a_key_but_no_rights(tmp_path):
     secrets = [one["secret"] for one in gateway["volumes"] if "secret" in one]
     assert {one["secretName"] for one in secrets if "items" not in one} == {"nokv-gateway", "s3"}
     assert "gateway.keySecret" in helm(f"{EXTERNAL},{wanted}").stderr
+
+
+def test_mounts_get_the_names_of_the_caches_but_not_their_key(tmp_path):
+    wanted = f"{LEAST},cache.replicas=2,cache.tlsSecret=caches"
+    test_the_objects_are_valid(wanted, tmp_path)
+    found = pods(render(wanted))
+    (cache,), mounter = (
+        found["StatefulSet/nokv-cache"]["containers"],
+        found["DaemonSet/nokv-mounter"],
+    )
+    main.parser_of("cache").parse_args(cache["command"][1:] + cache["args"])
+    variables = {one["name"]: one["value"] for one in mounter["containers"][0]["env"]}
+    hosts = [one.split(".")[:2] for one in variables["NOKV_SHARED_CACHE"].split(",")]
+    assert hosts == [["nokv-cache-0", "nokv-cache"], ["nokv-cache-1", "nokv-cache"]]
+    (secret,) = (one["secret"] for one in mounter["volumes"] if one["name"] == "caches")
+    assert [one["key"] for one in secret["items"]] == ["ca.crt"]

@@ -19,7 +19,10 @@ BIN = Path(sys.executable).parent
 CACHE = Path.home() / ".cache/nokv-hosts"
 RELEASE = "505a0190"
 """The commit of 0.4.0."""
-PACKAGES = "systemd-sysv,systemd-container,dbus,ifupdown,openssh-server,sudo,python3-venv,fuse3"
+PACKAGES = (
+    "systemd-sysv,systemd-container,dbus,ifupdown,openssh-server,sudo,python3-venv,fuse3,"
+    "nginx,libnginx-mod-http-js"
+)
 
 
 def _run(*command: object, **options) -> None:

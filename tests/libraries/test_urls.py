@@ -13,6 +13,7 @@ import pytest
 from tests.cluster.test_docs import ROOT, run_python
 from tests.cluster.test_libraries import use_in_two_processes
 
+from nokv import connect_sync
 from nokv.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.cluster
@@ -101,6 +102,19 @@ def use_torch(url: str) -> None:
 )
 def test_a_library_writes_and_reads_back(top: str, method: str, use: Callable[[str], None]) -> None:
     use_in_two_processes(use, method, f"nokv://{top}")
+
+
+def test_datasets_keeps_the_rows_of_two_snapshots_apart(top, tmp_path, monkeypatch):
+    datasets = import_module("datasets")
+    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)  # it would refuse each URL
+    with connect_sync() as fs:
+        for version in 1, 2:
+            fs.publish(top, {"a.jsonl": b'{"version": %d}' % version})
+            fs.snapshots.create(top, name := f"{top[1:]}-{version}")
+            url = f"nokv:///.nokv/snapshots/{name}/a.jsonl"
+            rows = datasets.load_dataset("json", data_files=url, cache_dir=tmp_path)["train"]
+            assert list(rows["version"]) == [version]
 
 
 @pytest.mark.usefixtures("top")

@@ -37,8 +37,9 @@ async def create_twice(store):
 
 
 async def delete_alone(store):
+    """With a signature, Azurite fails each batch deletion."""
     await store._ask("delete", "a", partial(store._delete_blob, "a"))
-    assert not (await store.list("")).objects
+    assert not (await store.list("a")).objects
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,7 @@ _fstab_order:
   - x-systemd.before=remote-fs.target
   - x-systemd.after=nokv.service
   - x-systemd.after=network-online.target # systemd ignores _netdev for a write-back mount that 0.4.0 has started.
+_caches: "{{ groups.nokv_compute | default([]) | map('extract', hostvars) | selectattr('nokv_cache', 'defined') | map(attribute='_address') }}"
 _mounts: "{{ nokv_mounts | default([]) }}"
 
 # The answers of files/survey.py at the start of the run: of all nodes, and of this machine.

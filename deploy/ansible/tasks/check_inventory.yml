@@ -13,7 +13,7 @@
       nokv_wheel must be an existing file nokv-VERSION-py3-none-any.whl, got {{ _wheel | default('nothing') }}.
       {% elif nokv_dependencies is defined and _dependencies is not directory %}
       nokv_dependencies must be a folder of wheels, got {{ _dependencies }}.
-      {% elif _is_node and nokv_store | default('') | string is not match('(s3|az|local):') %}
+      {% elif _is_node and nokv_store | default('') | string is not match('(s3|gs|az|local):') %}
       nokv_store must name a store such as s3://bucket/prefix, got {{ nokv_store | default('nothing') }}.
       {% elif _given | min < 1 or _given | unique != _given %}
       Each machine in nokv_nodes needs its own nokv_node of 1 or more, got {{ _given }}.
@@ -32,6 +32,9 @@
       A subdir in nokv_mounts must be an absolute path of letters, digits and "_.-", got {{ _mounts }}.
       {% elif _options | map('string') | reject('match', '([a-z]\S*)?$') | list %}
       Write the options in nokv_mounts like "read-only,memory=1GiB", got {{ _options }}.
+      {% elif nokv_cache is defined and not (_is_compute and nokv_cache.size is defined
+      and nokv_cache.dir | default('') is match('(?a)(/\w[\w.-]*)+/?$')) %}
+      nokv_cache is for machines in nokv_compute, and needs an absolute dir and a size, got {{ nokv_cache }}.
       {% endif %}
 
 - name: Require nokv[server] and openssl on this machine

@@ -16,6 +16,10 @@
       {% for name, path in _client_tls | dictsort %}
       NOKV_TLS_{{ name | upper }}={{ path }}
       {% endfor %}
+      {% if _caches %}
+      NOKV_SHARED_CACHE={{ _caches | join(',') }}
+      NOKV_SHARED_CACHE_CA=/etc/nokv/caches.crt
+      {% endif %}
       {% endif %}
   no_log: true
   diff: false

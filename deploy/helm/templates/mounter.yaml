@@ -35,6 +35,12 @@ spec:
             - --variables=/etc/nokv/bucket
             {{- end }}
           env: {{- include "nokv.clientEnv" . | nindent 12 }}
+            {{- with (.Values.cache).replicas }}
+            {{- $cache := print (include "nokv.name" $) "-cache" }}
+            - name: NOKV_SHARED_CACHE
+              value: {{ range until (int .) }}{{ if . }},{{ end }}{{ $cache }}-{{ . }}.{{ $cache }}.{{ $.Release.Namespace }}.svc{{ end }}
+            - {name: NOKV_SHARED_CACHE_CA, value: /etc/nokv/caches/ca.crt}
+            {{- end }}
           {{- with .Values.bucket.secret }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
@@ -57,6 +63,9 @@ spec:
             {{- if .Values.bucket.secret }}
             - {name: bucket, mountPath: /etc/nokv/bucket}
             {{- end }}
+            {{- if (.Values.cache).replicas }}
+            - {name: caches, mountPath: /etc/nokv/caches}
+            {{- end }}
       volumes:
         - {name: kubelet, hostPath: {path: {{ quote $kubelet }}, type: Directory}}
         - {name: plugin, hostPath: {path: {{ quote $folder }}, type: DirectoryOrCreate}}
@@ -64,6 +73,9 @@ spec:
         - {name: cache, hostPath: {path: {{ quote .Values.driver.cacheDir }}, type: DirectoryOrCreate}}
         - {name: tls, secret: {secretName: {{ include "nokv.clientSecret" . }}, defaultMode: 256}} # 0400
         - {name: tmp, emptyDir: {}}
+        {{- if (.Values.cache).replicas }}
+        - {name: caches, secret: {secretName: {{ quote .Values.cache.tlsSecret }}, items: [{key: ca.crt, path: ca.crt}]}}
+        {{- end }}
         {{- with .Values.bucket.secret }}
         - {name: bucket, secret: {secretName: {{ quote . }}, defaultMode: 256}}
         {{- end }}
