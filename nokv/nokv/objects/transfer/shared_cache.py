@@ -19,7 +19,13 @@ from typing import Final
 import aiohttp
 from xxhash import xxh3_64_intdigest
 
-from nokv.errors import ConfigError, ObjectCorrupt, ObjectMissing, Unavailable
+from nokv.errors import (
+    ConfigError,
+    ObjectCorrupt,
+    ObjectMissing,
+    ObjectStoreUnavailable,
+    Unavailable,
+)
 from nokv.objects.cache.disk import Check
 from nokv.objects.cache.passes import KEY_BYTES, KEY_S, Passes
 from nokv.objects.cache.shared_settings import SharedCounts, SharedSettings
@@ -208,5 +214,7 @@ class SharedReads:
                 self._pass, life_s = await self._get_pass()
                 self._due_s = time.monotonic() + life_s / 2
             except OSError as error:
-                self._pass, self._due_s = "", time.monotonic() + KEY_S
-                self._caches.failed(f"there is no pass: {error}")
+                self._due_s = time.monotonic() + KEY_S
+                if not isinstance(error, ObjectStoreUnavailable):  # else the old one may still work
+                    self._pass = ""
+                self._caches.failed(f"there is no new pass: {error}")
