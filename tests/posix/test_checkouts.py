@@ -3,6 +3,9 @@
 import pytest
 from tests.merging.git.project import ENVIRONMENT, PRELUDE
 from tests.posix.conftest import NOKV
+from tests.posix.test_runs import address
+
+__all__ = ["address"]
 
 pytestmark = [pytest.mark.fuse, pytest.mark.mount]
 
@@ -45,3 +48,14 @@ def test_the_own_cluster_needs_no_option_and_keeps_its_secret(shell, tmp_path):
         ls; nokv run --fetch x >&2; nokv run --fetch y >&2
         git merge nokv/x/work nokv/y/work >&2; ls
     """) == [f"{tmp_path}/top/src", "a", "a", "x", "y"]
+
+
+def test_an_ordinary_user_can_create_a_file_at_once(shell, namespace):
+    user = ("setpriv", "--reuid=43210", "--regid=43210", "--clear-groups")
+    if namespace.run(*user, *NOKV, "version").returncode:
+        pytest.skip("other users cannot run the Python of these tests")
+    assert shell(f"""
+        mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
+        git init -q /mnt/top; cd /mnt/top; chown -R 43210 .
+        {" ".join((*user, *NOKV))} run --upload -- mktemp newXXX | cut -c-3; ls
+    """) == ["new"]

@@ -171,6 +171,7 @@ class Program:
             signal.signal(number, signal.SIG_DFL)
         try:
             os.chdir(directory)
+            Path().stat()  # until then, a mount's root has an unmapped owner and refuses new files
             os.environ["PWD"] = directory
             _restore_locale()
             self._replace_process()
