@@ -12,7 +12,6 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from importlib.metadata import version
 from typing import Final
 
 from msgspec import DecodeError, msgpack
@@ -65,6 +64,8 @@ class Pool:
         *,
         is_fixed: bool,
     ) -> None:
+        from importlib.metadata import version
+
         self._loop = asyncio.get_running_loop()
         self._device = device
         self._binding = binding
