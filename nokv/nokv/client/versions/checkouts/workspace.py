@@ -24,7 +24,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.locks import AsyncLock
 from nokv.client.files.publish import stored_bundles
-from nokv.client.files.publish_plan import PlannedFile
+from nokv.client.files.publish_plan import OWNER_ALL, PlannedFile
 from nokv.client.files.read import read_at
 from nokv.client.files.upload import propose_uploads
 from nokv.client.paths import Components, components, join
@@ -66,6 +66,7 @@ class Workspace(Part):
         self._lock = At(path=(*self.root, LOCK))
         self._touch = SetAttr(At(path=self.root), mtime_ns=TIME_NOW)
         """Postpones the expiry."""
+        self._chmod = SetAttr(At(path=self.top), mode=checkout.stat().st_mode & 0o777 | OWNER_ALL)
         self._fence: tuple[Predicate, ...] = ()
 
     @asynccontextmanager
@@ -79,7 +80,8 @@ class Workspace(Part):
         report_step("waiting for another start in this checkout")
         core, options = self._core, self._options
         async with AsyncLock(core, options, self._lock, shared=False, span=None, timeout_s=None):
-            done = await self._do(Atomic((SetAttr(self._lock, mtime_ns=TIME_NOW), self._touch)))
+            take = SetAttr(self._lock, mtime_ns=TIME_NOW)
+            done = await self._do(Atomic((take, self._touch, self._chmod)))
             touched = expect(expect(done.value, AtomicDone).values[0], Made)
             self._fence = (VersionIs(self._lock, touched.attr.version),)
             try:
