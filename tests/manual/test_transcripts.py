@@ -19,8 +19,8 @@ PAGES = {
     if steps(text := page.read_text(encoding="utf-8"))
     and "$ torchrun" not in text  # tests/libraries runs that
 }
-PAGES["README.md"] = "".join((ROOT / "README.md").read_text(encoding="utf-8").split("\n### ")[2:])
-"""Without the first example, which needs torch."""
+SECTIONS = (ROOT / "README.md").read_text(encoding="utf-8").split("\n### ")
+PAGES["README.md"] = "".join(one for one in SECTIONS if "import torch" not in one)
 CASES = [(page, ALICE) for page in PAGES] + [(page, 0) for page in PAGES if "tutorials" in page]
 MARKS = dict.fromkeys(CASES, pytest.mark.mount) | {
     ("README.md", ALICE): (),

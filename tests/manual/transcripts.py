@@ -87,6 +87,8 @@ def _preparation(text: str) -> str:
     if "$ torchrun" in text:
         clone = shlex.quote(str(ROOT))
         return f"ln -s {clone}/docs {clone}/examples .; export GLOO_SOCKET_IFNAME=lo; nokv up\n"
+    if "\n    nokv up --require-token" in text:
+        return "nokv up --require-token\n"
     return "" if "$ nokv up" in text else "nokv up\n"
 
 

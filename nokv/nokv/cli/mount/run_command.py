@@ -151,7 +151,7 @@ def _program(options: argparse.Namespace, place: Place) -> Program:
 def _note_repository(copied: Path, *, is_confined: bool) -> None:
     """Print a note if git in the copy would use a repository outside it."""
     top = run_checkout.top_of(copied) or copied
-    effect = "git cannot use it" if is_confined else "what git changes there cannot be discarded"
+    effect = "git cannot use it" if is_confined else "a commit moves your real branch"
     if top != copied:
         text = f"{top / '.git'} is outside the copy, so {effect}"
         output.note(text, f"to include it, start in {quoted(str(top))}")
