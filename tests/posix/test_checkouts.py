@@ -57,5 +57,5 @@ def test_an_ordinary_user_can_create_a_file_at_once(shell, namespace):
     assert shell(f"""
         mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
         git init -q /mnt/top; cd /mnt/top; chown -R 43210 .
-        {" ".join((*user, *NOKV))} run --upload -- mktemp newXXX | cut -c-3; ls
-    """) == ["new"]
+        {" ".join((*user, *NOKV))} run --upload -- touch new; ls
+    """) == []

@@ -48,7 +48,7 @@ def check_checkout(top: Path) -> None:
     git, shown = top / ".git", str(top)
     with suppress(RuntimeError):  # a user without a home
         for folder, what in (Path.home(), "your home"), (default_folder(), "your cluster"):
-            if folder.exists() and folder.resolve().is_relative_to(top):
+            if os.access(folder, os.F_OK) and folder.resolve().is_relative_to(top):
                 hint = "start in a project that has a repository of its own"
                 raise NotPermitted("the checkout {} contains {}", shown, what, hint=hint)
     if git.is_file():
