@@ -54,8 +54,11 @@ def test_an_ordinary_user_can_create_a_file_at_once(shell, namespace):
     user = ("setpriv", "--reuid=43210", "--regid=43210", "--clear-groups")
     if namespace.run(*user, *NOKV, "version").returncode:
         pytest.skip("other users cannot run the Python of these tests")
-    assert shell(f"""
+    assert (
+        shell(f"""
         mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
         git init -q /mnt/top; cd /mnt/top; chown -R 43210 .
         {" ".join((*user, *NOKV))} run --upload -- touch new; ls
-    """) == []
+    """)
+        == []
+    )
