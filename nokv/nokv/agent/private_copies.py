@@ -124,11 +124,13 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         note = f"nothing was changed; {cure}"
         return Merged(merged=False, conflicts=_conflicts(error.conflicts), note=note)
     except ResultTooLarge as error:
-        hint = f"ignore some of it, or ask the user to run: nokv run --merge {run.name} --replace"
+        hint = f"ask the user to run: nokv run --merge {run.name} --replace"
+        hint += "; or ignore what should never arrive"
         raise error.reworded(hint=hint) from None
     resolved = _conflicts(done.resolved) if done.resolved else None
     notes = [f"also ignored, as in earlier merges: {', '.join(done.ignored)}"] * bool(done.ignored)
     notes += [f"only in the copy: {by_folder(done.skipped)}"] * bool(done.skipped)
+    notes += [f"replaced whole: {by_folder(done.rebuilt)}"] * bool(done.rebuilt)
     notes += done.warnings
     for one in done.repositories[:ROWS_MAX]:
         kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])

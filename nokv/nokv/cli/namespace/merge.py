@@ -220,7 +220,7 @@ async def perform(
 
 
 def _notes(done: MergeResult) -> Iterator[str]:
-    """Yield the lines about what a merge leaves out, and its warnings."""
+    """Yield the lines about what a merge leaves out or replaces, and its warnings."""
     from nokv.client.inner import by_folder
 
     if named := sorted({*done.left_out} - {*done.skipped}):
@@ -230,6 +230,9 @@ def _notes(done: MergeResult) -> Iterator[str]:
     if done.ignored:
         patterns = output.shown(", ".join(done.ignored))
         yield f"also ignored, because merges in the other direction left it out: {patterns}"
+    if done.rebuilt:
+        paths = output.shown(by_folder(done.rebuilt))
+        yield f"replaced whole, so programs must enter them again: {paths}"
     if done.skipped:
         paths = output.shown(by_folder(done.skipped))
         yield f"git ignores these, so their changes remain only in the source: {paths}"
@@ -288,6 +291,7 @@ def _fields(done: MergeResult, target: str) -> dict[str, Any]:
         "left_out": done.left_out,
         "skipped": done.skipped,
         "warnings": [*map(output.shown, done.warnings)],
+        "rebuilt": done.rebuilt,
         "replaced": done.is_replaced,
         "moved_base": done.moved_base,
         "repositories": [*map(_repository_fields, done.repositories)],

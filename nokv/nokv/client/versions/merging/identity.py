@@ -184,6 +184,8 @@ class MergeFiles:
 
     def _counterpart(self, side: int, base: Item) -> Item | None:
         states = self.states
+        if side == SOURCE and base.key in states.rebuilt:
+            return None
         found = states.item(side, base.key)
         # A merge does not repeat `mv .git/hooks tools`, but adds a new `tools` to the target.
         # By its key, the next merge would then put the files of `tools` into `.git/hooks`.

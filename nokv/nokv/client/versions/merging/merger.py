@@ -6,7 +6,7 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -33,6 +33,7 @@ from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.owners import Owners
 from nokv.client.versions.merging.patterns import Patterns, relative
 from nokv.client.versions.merging.planning import MergedTree, merged_tree
+from nokv.client.versions.merging.rebuilt import Rebuilt
 from nokv.client.versions.merging.report import changes_of, lost_paths
 from nokv.client.versions.merging.repositories import policy
 from nokv.client.versions.merging.repositories.policy import Policy
@@ -40,7 +41,7 @@ from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.merging.staging import Planned, split
 from nokv.client.versions.merging.states import Shield, States
 from nokv.client.versions.merging.steps import Steps
-from nokv.client.versions.merging.view_matching import SOURCE, match_parts
+from nokv.client.versions.merging.view_matching import BASE, SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
 from nokv.client.versions.stored_imports import StoredImports
 from nokv.client.versions.trees import Tree, parts_of
@@ -283,6 +284,7 @@ class _Attempt(_Pinning):
         self.of_source = ""
         """The digest of the source's changes, if it is needed."""
         self._wishes = wishes
+        self._keep_ns = lease_ns(wishes.keep_s, hold=False)
         self._is_safe = False
         """Whether the shard has SAFE_MERGE_FORMAT."""
         self._files: list[MergeFile] = []
@@ -294,11 +296,10 @@ class _Attempt(_Pinning):
 
     async def run(self, source: Directory | int, target: Directory) -> MergeResult:
         wishes = self._wishes
-        keep_ns = lease_ns(wishes.keep_s, hold=False)
         paths = [one.path for one in (source, target) if isinstance(one, Directory)]
         tops = [decode_name(path) for path in reversed(paths)]
         pins, sides = await self.sides(source, target)
-        seen, given, start, undoes = pins.seen, pins.source, pins.start, pins.undoes
+        seen, given, undoes = pins.seen, pins.source, pins.undoes
         if sides.is_incomplete and not wishes.force:  # also if it has lost all its changes
             raise incomplete(tops[-1], "merge it with --force")
         self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
@@ -306,15 +307,17 @@ class _Attempt(_Pinning):
         self._working, view = await self._working_tree(sides, tops[0]), sides.source[0].view
         states = await self._states(sides, ignore, self._working if wishes.skip_ignored else None)
         rules = self._policy(source, sides, names_git=ours.names_git or theirs.names_git)
-        tree = await self._plan(states, sides, ours, theirs, rules)
-        if wishes.dry_run or wishes.expect:
-            self.of_source = await expectations.of_source(states, view)
-        if wishes.expect and wishes.expect[: expectations.DIGITS] != self.of_source:
-            raise expectations.Unexpected(tops[-1])
+        planner = partial(self._plan, states, sides, ours, theirs, rules)
+        tree = await planner()
+        await self._check_source(states, view, tops[-1])
         tree.conflicts.raise_remaining(tops[0])
+        result = await self._result(tree, rules)
         plan = self._steps(sides, At())
         ways = self._ways_in_place(plan)
-        result = await self._result(tree, rules, is_replaced=not ways)
+        if not ways and (rebuilt := await self._rebuild(tree, plan, sides, planner)):
+            plan, result = self._steps(sides, At()), result._replace(rebuilt=rebuilt)
+            ways = self._ways_in_place(plan)
+        result = self._with_expect(result._replace(is_replaced=not ways), rules)
         if wishes.expect and wishes.expect != result.expect:
             raise expectations.Unexpected(f"the effect on {tops[0]}")
         if not ways and not wishes.replace:
@@ -323,16 +326,7 @@ class _Attempt(_Pinning):
         is_empty = tree.is_empty and not (undoes or has_commits)
         if is_empty or (wishes.dry_run and not self._is_safe):
             return result
-        unfollowed = [policy.UNFOLLOWED] if self._git and self._git.leaves_behind else []
-        op = Merge(
-            *(seen, given, (), (), keep_ns, wishes.message, undoes),
-            force=wishes.force,
-            ignored=(*ignore.stored, *stored_patterns(result.skipped), *unfollowed),
-            dry_run=wishes.dry_run,
-            start=start if sides.is_update else "",
-            guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
-            chown=wishes.chown,
-        )
+        op = self._command(pins, sides, ignore, rules)
         stored = StoredImports(self._core, self._options, *target, goes_back=bool(undoes))
         if not (wishes.dry_run or wishes.keeps_own) and any(map(_may_be_foreign, self._files)):
             await stored.find(seen, given or f"{UNDO_PREFIX}{undoes}{BEFORE_SUFFIX}", self._home)
@@ -351,6 +345,28 @@ class _Attempt(_Pinning):
             result = result._replace(expect=expectations.digest((view, [])))
         return result._replace(
             id=done.merge, moved_base=done.moved_base, is_replaced=self.is_replacing
+        )
+
+    async def _check_source(self, states: States, view: int, path: str) -> None:
+        """Set `of_source` if it is needed. Raises Unexpected."""
+        expected = self._wishes.expect
+        if self._wishes.dry_run or expected:
+            self.of_source = await expectations.of_source(states, view)
+        if expected and expected[: expectations.DIGITS] != self.of_source:
+            raise expectations.Unexpected(path)
+
+    def _command(self, pins: GetSides, sides: SidesReply, ignore: Patterns, rules: Policy) -> Merge:
+        """Return the command without its checks and steps."""
+        wishes = self._wishes
+        unfollowed = [policy.UNFOLLOWED] if self._git and self._git.leaves_behind else []
+        return Merge(
+            *(pins.seen, pins.source, (), (), self._keep_ns, wishes.message, pins.undoes),
+            force=wishes.force,
+            ignored=(*ignore.stored, *stored_patterns(self._skipped), *unfollowed),
+            dry_run=wishes.dry_run,
+            start=pins.start if sides.is_update else "",
+            guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
+            chown=wishes.chown,
         )
 
     def _send(self, op: Op) -> Awaitable[Result]:
@@ -403,7 +419,13 @@ class _Attempt(_Pinning):
         return Policy(*mode, label, isinstance(source, int), sides.is_update, sides.left_out)
 
     async def _plan(
-        self, states: States, sides: SidesReply, ours: Patterns, theirs: Patterns, rules: Policy
+        self,
+        states: States,
+        sides: SidesReply,
+        ours: Patterns,
+        theirs: Patterns,
+        rules: Policy,
+        rebuilt: Iterable[MergeFile] = (),
     ) -> MergedTree:
         """Return the merged tree, and note the ignored paths."""
         text, keeps_own = self._wishes.text, self._wishes.keeps_own
@@ -418,6 +440,7 @@ class _Attempt(_Pinning):
             drops_caches=self._wishes.git != policy.FILES,
         )
         states = states.behind(Shield(not rules.is_off, lists_all=rules.mode == policy.BRANCH))
+        states.rebuilt = frozenset(item.key for one in rebuilt if (item := one.items[BASE]))
         tree = await planner(states)
         self._left_out, self._skipped = states.left_out(), states.skipped()
         if not rules.is_off and any(map(policy.is_named_git, tree.files.all)):
@@ -430,6 +453,27 @@ class _Attempt(_Pinning):
         self._files, self._contents = tree.files.all, tree.contents
         return tree
 
+    async def _rebuild(
+        self,
+        tree: MergedTree,
+        plan: Steps,
+        sides: SidesReply,
+        planner: Callable[[list[MergeFile]], Awaitable[MergedTree]],
+    ) -> tuple[str, ...]:
+        """Plan again with whole directories, and return them. Otherwise keep the first plan."""
+        first = self._files, self._contents, self._git
+        late = split(Planned(plan.steps, plan.subjects), {}, self._core.caller.uid)[1]
+        found = await Rebuilt(tree, late.subjects).find() if self._is_safe else []
+        saved = itertools.accumulate(steps for _, steps in found)
+        needed = 1 + sum(len(late.steps) - one > MERGE_STEPS_MAX for one in saved)
+        for count in sorted({needed, len(found)}) if needed <= len(found) else ():
+            chosen = [one for one, _ in found[:count]]
+            conflicts = (await planner(chosen)).conflicts
+            if conflicts.same_as(tree.conflicts) and self._ways_in_place(self._steps(sides, At())):
+                return tuple(sorted(map(path_of, chosen)))
+        self._files, self._contents, self._git = first
+        return ()
+
     def _steps(self, sides: SidesReply, texts: At) -> Steps:
         rights = Caller() if sides.is_update and not self._wishes.chown else self._core.caller
         return Steps(self._files, self._contents, rights, texts, {})
@@ -437,15 +481,16 @@ class _Attempt(_Pinning):
     def _checks(self, plan: Steps) -> tuple[Check, ...]:
         return (*plan.checks, *(self._git.checks if self._git else ()))
 
-    async def _result(self, tree: MergedTree, rules: Policy, *, is_replaced: bool) -> MergeResult:
+    async def _result(self, tree: MergedTree, rules: Policy) -> MergeResult:
         """Return the result of a dry run."""
         merged = (one for one in self._files if one.text is not None)
         texts = sorted((slot_path(slot), one.text or b"") for one in merged for slot in one.final)
         changes, warnings = changes_of(self._files), tuple[str, ...]()
         if self._working and not rules.is_undo:
             warnings = await warnings_of(self._working, lost_paths(self._files), changes)
-        result = MergeResult(
-            *(0, changes, tree.conflicts.found(resolved=True), is_replaced),
+        return MergeResult(
+            *(0, changes, tree.conflicts.found(resolved=True)),
+            is_replaced=False,
             moved_base=False,
             ignored=tree.files.states.ignored.inherited,
             left_out=self._left_out,
@@ -454,6 +499,8 @@ class _Attempt(_Pinning):
             skipped=self._skipped,
             warnings=warnings,
         )
+
+    def _with_expect(self, result: MergeResult, rules: Policy) -> MergeResult:
         if not self.of_source:
             return result
         git = rules.mode if self._git else ""
@@ -605,5 +652,8 @@ def _is_large(plan: Planned) -> bool:
 
 
 def _too_large(reason: str) -> ResultTooLarge:
-    hint = "leave out caches with --ignore; or add --replace, and programs must enter it again"
+    hint = (
+        "add --replace, and programs must enter it again;"
+        " or leave out what should never arrive with --skip-ignored or --ignore"
+    )
     return ResultTooLarge(f"the merge is too large for one command: {reason}", hint=hint)

@@ -55,6 +55,10 @@ class Conflicts:
         some = (one for one in self._found.values() if bool(one.resolution) == resolved)
         return tuple(sorted(some, key=lambda one: (one.path, one.kind)))
 
+    def same_as(self, other: Conflicts) -> bool:
+        """Return whether another plan has the same conflicts, with the same resolutions."""
+        return set(self._found.values()) == set(other._found.values())
+
     def raise_remaining(self, target: str) -> None:
         """Raise MergeConflict if any conflict is not resolved."""
         if remaining := self.found(resolved=False):

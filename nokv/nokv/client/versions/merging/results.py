@@ -92,6 +92,8 @@ class MergeResult(NamedTuple):
     """Those of `left_out` that `skip_ignored` has chosen."""
     warnings: tuple[str, ...] = ()
     """In a git repository: of ignored files that the target loses, and of hooks outside `.git`."""
+    rebuilt: tuple[str, ...] = ()
+    """The directories that a large merge replaces whole. Programs must enter them again."""
 
     @property
     def working_changes(self) -> tuple[Difference, ...]:

@@ -88,6 +88,8 @@ class States:
         self.shield = shield or Shield()
         self.has_rules = bool(ignored or git)
         """Whether the caller leaves anything out."""
+        self.rebuilt: frozenset[Key] = frozenset()
+        """Directories of the base that count as removed, although the source has their names."""
         self._git = git
         self._skipped: set[Components] = set()
         self._is_filtered = self.has_rules or self.shield.may_hide
@@ -103,7 +105,9 @@ class States:
 
     def behind(self, shield: Shield) -> States:
         """Return the same states with another shield."""
-        return States(self.loader, self._parts, self.ignored, shield, self._git)
+        found = States(self.loader, self._parts, self.ignored, shield, self._git)
+        found.rebuilt = self.rebuilt
+        return found
 
     # ------------------------------------------------------------ what the source has changed
 

@@ -231,7 +231,7 @@ def _replace(ctx: Context, op: Merge, seen: Snapshot, before: str) -> tuple[int,
     holder = view.holder if seen.inode == view.root else (seen.view, inode.parent, inode.name)
     if holder is None:
         message = "the root cannot be replaced"
-        raise InvalidArgument(message, hint="merge less at a time, with --ignore")
+        raise InvalidArgument(message, hint="clone and merge a directory in it instead")
     accept = Accept(At(*holder[:2]), holder[2], op.seen, op.replacement, seen.path, op.keep_ns)
     # The prepared copy has inherited the target's own marks.
     done = take_copy(ctx, replace(accept, force=ctx.counters.format >= INHERITING_FORMAT), before)

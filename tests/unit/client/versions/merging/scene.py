@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
@@ -46,7 +47,7 @@ async def do(fs: AsyncClient, top: str, script: str) -> None:
             case "mv":
                 await fs.rename(path, f"{top}/{word}")
             case "ln":
-                await fs.link(path, f"{top}/{word}")
+                await fs.link(path, posixpath.normpath(f"{top}/{word}"))
             case "symlink":
                 await fs.symlink(word, path)
             case "chmod":
