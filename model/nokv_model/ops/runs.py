@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from nokv.errors import InvalidArgument, NotPermitted
+from nokv.types.formats import COPIES_FORMAT
 from nokv.types.locks import LockKind
 from nokv.types.results import Done
-from nokv.types.runs import BeginWork, EndWork, GetWork, WorkReply
+from nokv.types.runs import (
+    COPY_NAME,
+    RESTORED_NS,
+    START_PREFIX,
+    SWEEP_NS,
+    BeginWork,
+    EndWork,
+    GetWork,
+    WorkReply,
+)
 from nokv.types.values import At, Caller
 from nokv_model.core.access import Resolver
 from nokv_model.core.locks import Table
-from nokv_model.core.state import Origin, State
+from nokv_model.core.state import Origin, Snapshot, State
 from nokv_model.core.step import Step
 from nokv_model.core.tree import Key
 
@@ -52,6 +63,35 @@ def get_work(state: State, caller: Caller, read: GetWork) -> WorkReply:
         is_merged=len(origin.merges) % 2 == 1,
         command=line if caller.uid in {0, uid} else b"",
     )
+
+
+def retire_start(step: Step, expired: Snapshot) -> None:
+    """Keep the first state of a private copy under another name, for longer than the trash."""
+    state, view = step.state, expired.root[0]
+    origin, name = state.origins.get(view), f"{START_PREFIX}{view}"
+    if state.format < COPIES_FORMAT or origin is None or name in state.snapshots:
+        return
+    if origin.uid == expired.maker and expired.name == _name_of_start(state, expired):
+        until = step.cluster_ns + state.keep_ns + SWEEP_NS
+        state.renewed(replace(expired, name=name, automatic=True), until)
+
+
+def revive_start(step: Step, view: int) -> None:
+    """Give a restored private copy its first state again."""
+    state = step.state
+    kept = state.snapshots.get(f"{START_PREFIX}{view}")
+    if kept is None or kept.is_over(step.cluster_ns):
+        return
+    if (name := _name_of_start(state, kept)) and name not in state.snapshots:
+        del state.snapshots[kept.name]
+        state.renewed(replace(kept, name=name), step.cluster_ns + RESTORED_NS)
+
+
+def _name_of_start(state: State, start: Snapshot) -> str | None:
+    for _, name in state.forest.inodes[state.root_of(start.root[0])].names:
+        if re.fullmatch(COPY_NAME.encode(), name):
+            return f"run-{start.maker}-{name.decode()}"
+    return None
 
 
 def _find(state: State, caller: Caller, at: At) -> tuple[Key, Origin | None]:

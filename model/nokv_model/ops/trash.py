@@ -25,6 +25,7 @@ from nokv_model.core.state import Discarded, State
 from nokv_model.core.step import Step
 from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode, file_type
 from nokv_model.ops.replace_directory import inherit_identity, remove_or_trash
+from nokv_model.ops.runs import revive_start
 from nokv_model.ops.views import require_room
 
 PRIVATE = FileType.DIRECTORY << 12 | 0o700
@@ -109,6 +110,8 @@ def restore(step: Step, op: RestoreTrash) -> Made | Published:
     require_room(step, parent, taken - int(inode.view == op.view))
     _take(step, op.view, op.trash)
     step.attach(parent, name, inode)
+    if inode.view != op.view and parent.key == entry.directory:
+        revive_start(step, inode.view)
     if there is not None and there.is_directory and inode.is_directory:
         inherit_identity(step, there, inode)
     step.touch(inode)

@@ -61,6 +61,7 @@ from nokv_model.core.step import Step, require_here
 from nokv_model.core.tree import ROOT, Forest, Inode, Key
 from nokv_model.ops import logs
 from nokv_model.ops.nested_views import Heritage
+from nokv_model.ops.runs import retire_start
 
 # ---------------------------------------------------------------- snapshots
 
@@ -108,6 +109,7 @@ def expire_snapshots(step: Step, op: ExpireSnapshots) -> Reaped:
     over.sort(key=lambda one: (one.until_cluster_ns, one.name))
     for snapshot in over[: op.limit]:
         del step.state.snapshots[snapshot.name]
+        retire_start(step, snapshot)
     return Reaped(min(op.limit, len(over)), more=len(over) > op.limit)
 
 

@@ -37,6 +37,9 @@ S3: Final = b"s3"
 DRAFT: Final = re.compile(r"nokv\.draft\.[0-9a-f]{32}")
 """The name of a draft. It is valid for a private copy too, because older clients list it as one."""
 
+SCRATCH: Final = re.compile(r"merging-[0-9a-f]{16}")
+"""The name of the copy in which a merge prepares a replacement."""
+
 OWNER: Final = r"[0-9a-f]{12}|0|[1-9][0-9]{0,9}"
 """The pattern of `owner_of`."""
 

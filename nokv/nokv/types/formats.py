@@ -258,6 +258,9 @@ HISTORY_FORMAT: Final = 28
 SHARED_CACHE_FORMAT: Final = 29
 """From this format on, a shared cache can check tickets, and signers give passes for it."""
 
+COPIES_FORMAT: Final = 29
+"""From this format on, an expired private copy returns from the trash with its first state."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

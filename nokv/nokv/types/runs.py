@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from nokv.types.formats import WORK_FORMAT
 from nokv.types.values import At, Lenient, Strict
+
+COPY_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,49}"
+
+START_PREFIX: Final = "start+"
+"""With the view of an expired private copy, the name of the snapshot with which it began."""
+
+SWEEP_NS: Final = 86_400 * 10**9
+"""The time that the worker has to move an expired copy to the trash."""
+
+RESTORED_NS: Final = 7 * 86_400 * 10**9
+"""The lease of a copy that has returned from the trash."""
 
 
 class BeginWork(Strict, frozen=True, tag=133):

@@ -29,6 +29,7 @@ from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages
 from nokv.server.worker.expired_checkouts import renew_or_expire
+from nokv.server.worker.unmerged_copies import end_copy
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
@@ -61,6 +62,8 @@ class _Found(NamedTuple):
     parent: At
     """By inode below `/.nokv`, where a user could put a symbolic link on the path."""
     name: bytes
+    copy: int | None = None
+    """The view of a private copy."""
 
 
 class PrivateCopies:
@@ -86,7 +89,10 @@ class PrivateCopies:
             # Copies go first, because their flags would protect the workspace.
             for one in sorted(due, key=lambda one: one.path, reverse=True):
                 try:
-                    await change(fs.core, fs.core.options, RemoveTree(one.parent, one.name))
+                    if one.copy is not None:
+                        await end_copy(fs, one.path, one.parent, one.name, one.copy)
+                    else:
+                        await change(fs.core, fs.core.options, RemoveTree(one.parent, one.name))
                     log.info("removed %r, which has expired", one.path)
                 except _GONE:
                     pass
@@ -231,7 +237,7 @@ async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> As
         try:
             await fs.snapshots.get(prefix + name)
         except NotFound:
-            yield _Found(f"{path}/{name}", parent, copy.name)
+            yield _Found(f"{path}/{name}", parent, copy.name, copy.view)
 
 
 async def _listings(fs: AsyncClient, path: str, imports: DirEntry) -> AsyncIterator[_Found]:

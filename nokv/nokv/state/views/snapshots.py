@@ -244,10 +244,9 @@ def adopt(ctx: Context, name: str, snapshot: Snapshot, new_name: str) -> None:
     _save(ctx, new_name, msgspec.structs.replace(snapshot, automatic=True))
 
 
-def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
-    """Delete a snapshot and return how many pins it had. `Reap` deletes what only they kept."""
-    views = _views(snapshot)
-    for view in views:
+def let_go(ctx: Context, name: str, snapshot: Snapshot) -> None:
+    """Delete a snapshot. `Reap` deletes what only its pins kept."""
+    for view in _views(snapshot):
         ctx.end_pin(view, snapshot.version, snapshot.snapshot)
     ctx.txn.delete_row(Family.META, keys.snapshot(name))
     if snapshot.track:
@@ -256,7 +255,6 @@ def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
     ctx.counters.snapshots -= 1
     _note_lease(ctx, name, snapshot, -1)
     assert 0 <= ctx.counters.leased_snapshots <= ctx.counters.snapshots, "counts of snapshots"
-    return len(views)
 
 
 def made_by(source: Source, uid: int) -> int:

@@ -60,6 +60,7 @@ from nokv.state.tree.trash import (
     views_ending,
     weight,
 )
+from nokv.state.views.expired_copies import revive_start
 from nokv.state.views.lifecycle import need_room
 from nokv.types.commands import RemoveTree
 from nokv.types.events import EventKind
@@ -229,6 +230,8 @@ def _put_back(ctx: Context, entry: Entry, parent: Found, directory: Inode, name:
     nlink = int(is_directory(entry.inode))
     touch_directory(ctx, parent.view, parent.ino, directory, children=1, nlink=nlink)
     move(ctx, entry.view, entry.dentry, entry.inode, hidden, (parent.ino, name))
+    if entry.is_graft and parent.ino == entry.record.directory:
+        revive_start(ctx, entry.node[0])
 
 
 def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], Found]) -> Found:

@@ -41,7 +41,9 @@ from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import need_open
 from nokv.state.tree.token_cover import cover_of
+from nokv.state.tree.trash import keep_ns
 from nokv.state.views import snapshots
+from nokv.state.views.expired_copies import retire_start
 from nokv.state.views.lifecycle import (
     Copy,
     Shown,
@@ -165,7 +167,9 @@ def expire_snapshots(ctx: Context, op: ExpireSnapshots) -> Reaped:
         one = snapshots.stored(ctx.txn, name)
         assert one is not None, f"the lease of snapshot {name}, which does not exist"
         assert snapshots.is_over(one, ctx.cluster_ns), f"snapshot {name} is not over"
-        pins += snapshots.let_go(ctx, name, one)
+        if not retire_start(ctx, name, one, keep_ns(ctx.txn)):
+            snapshots.let_go(ctx, name, one)
+        pins += 1 + len(one.nested)
         removed += 1
         if pins >= PINS_A_STEP:
             break
