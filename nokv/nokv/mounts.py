@@ -52,7 +52,11 @@ command sees it. Snapshots answer ENODATA, and directories outside a private cop
 
 REFRESH_XATTR: Final = "system.nokv.refresh"
 """An empty extended attribute of each directory in a mount. Before the answer, the kernel drops all
-attributes, so that programs see what a command has just changed."""
+attributes, so that programs see what a command has just changed. Setting it on any file changes
+nothing, but the kernel notifies that file's watchers."""
+
+REMEMBERED_S: Final = 1.05
+"""A little longer than the kernel remembers a name of a mount."""
 
 DIED: Final = frozenset({errno.ENOTCONN, errno.ECONNABORTED})
 """Errors of a mount whose process has ended, or ended while it was asked."""

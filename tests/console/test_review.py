@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import stat
 import struct
 
@@ -312,7 +313,13 @@ def test_commits_have_a_card_and_ignored_files_are_collapsed(tab, agent, root, t
     files = {"parser.py": "limit = 2\n", "key.txt": "secret\n", "a.log": "passed\n"}
     commit(copy, "Raise the limit\ufe0f", files)
     root.publish(f"{copy}/.git/hooks", {"pre-commit": b"true\n"})
-    tab.click("Review", "parser")
+    tab.click("Review", "parser", "Fetch as a branch")
+    assert root.read_bytes(f"{agent.path}/.git/refs/remotes/nokv/parser/work") != head
+    assert "git merge nokv/parser/work" in tab.texts(".repository .command")
+    tab.audit("review-fetched")
+    tab.click("Back to the review")
+    assert "a.log" in tab.texts("#skipped")[0]
+    tab.click("Include ignored files")
     assert tab.texts(".card summary code") == ["key.txt", "parser.py"]
     assert tab.texts(".commits .grow") == ["Raise the limit\\ufe0f"]
     tab.page.locator(".box.group summary").click()
@@ -331,6 +338,21 @@ def test_commits_have_a_card_and_ignored_files_are_collapsed(tab, agent, root, t
     assert [root.exists(f"{agent.path}/{name}") for name in names] == [True, False, False]
 
     root.write_bytes(f"{copy}/.git/shallow", head)
-    commit(copy, "More", {"parser.py": "limit = 3\n"})
+    commit(copy, "More", {"parser.py": "limit = 3\n", "b.log": ""})
     tab.click("Review", "parser", "Leave .git out", "Merge")
     assert root.read_text(f"{agent.path}/parser.py") == "limit = 3\n"
+    assert not root.exists(f"{agent.path}/b.log")
+
+
+def test_the_copy_of_a_checkout_is_only_fetched(tab, root, tmp_path):
+    git(tmp_path, "init", "--template=")
+    root.write_text(f"{root.runs.start_checkout(tmp_path, 'local').copy}/new", "work\n")
+    tab.click("Review", "local")
+    assert tab.texts(".add .text") == ["work"]
+    assert not any(tab.control(name).count() for name in ("Merge", "Leave out"))
+    tab.audit("review-checkout")
+    tab.click("Fetch as a branch")
+    if os.geteuid():  # the copy is root's, so this user's console does not trust its path
+        assert not git(tmp_path, "for-each-ref")
+    else:
+        assert git(tmp_path, "show", "nokv/local/work:new") == b"work\n"

@@ -96,6 +96,8 @@ class Xattrs(Attributes):
 
     async def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
         """Set an extended attribute, or an ACL."""
+        if name == REFRESH_XATTR.encode():
+            return
         found = self.nodes.get(node)
         await self._change_xattr(who, found, SetXattr(found.at, name, value, flags))
         if name == PROPERTIES:

@@ -15,8 +15,6 @@ from typing import Final, NamedTuple
 from nokv.errors import DeadlineExceeded, UsageError, quoted
 from nokv.types.limits import SYMLINK_HOPS_MAX
 
-REMEMBERED_S: Final = 1.05
-"""A little longer than the kernel remembers a name of a mount."""
 POLL_S: Final = 0.05
 POLLS: Final = 40
 GLANCE_S: Final = 2.0
@@ -240,7 +238,7 @@ def mounts_of(addresses: str) -> list[str]:
 
 async def outwait_mounts(addresses: Collection[str]) -> None:
     """Wait until this machine's mounts of a cluster forget old names. They are not touched."""
-    from nokv.mounts import FILESYSTEM, mount_table
+    from nokv.mounts import FILESYSTEM, REMEMBERED_S, mount_table
 
     with suppress(OSError):  # not Linux
         sources = [one.source for one in mount_table().values() if one.filesystem == FILESYSTEM]

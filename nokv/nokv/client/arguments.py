@@ -241,6 +241,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "OnExported": Rule(callable, "a function that takes an outcome"),
     "OnFile": Rule(callable, "a function that takes a path and a FileInfo"),
     "OnOutcome": Rule(callable, "a function that takes an outcome"),
+    "OnPlan": Rule(callable, "a function that takes a MergeResult"),
     "OnRecent": Rule(callable, "a function that takes RecentWrites"),
     "OnStart": Rule(callable, "a function that takes a number of files and one of bytes"),
     "OnStep": Rule(callable, "a function that takes the name of a step and two numbers"),

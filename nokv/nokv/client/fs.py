@@ -93,7 +93,7 @@ from nokv.client.versions.history_view import past_of
 from nokv.client.versions.log_lineage import Lineage, Log, Logs
 from nokv.client.versions.merging import merger
 from nokv.client.versions.merging.merger import Directory, Wishes
-from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.merging.results import MergeResult, OnPlan
 from nokv.client.versions.private_copies import Runs
 from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import LEASE_S, Snapshots, lease_ns
@@ -1232,6 +1232,7 @@ class AsyncClient(ReadHandle):
         git: str | None = None,
         chown: bool = False,
         skip_ignored: bool = False,
+        on_plan: OnPlan | None = None,
     ) -> MergeResult:
         """Bring the changes of a clone into its origin, or those of the origin into the clone.
 
@@ -1262,6 +1263,7 @@ class AsyncClient(ReadHandle):
             chown: give the merged entries to the target's owner, without their set-id bits. Only
                 that owner and root may do this.
             skip_ignored: leave out what the target's git ignores, unless either side tracks it.
+            on_plan: called with the planned result before each attempt to change the target.
 
         Raises:
             InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
@@ -1275,7 +1277,7 @@ class AsyncClient(ReadHandle):
         """
         wishes = Wishes(
             dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
-            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored,
+            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored, on_plan=on_plan,
         )  # fmt: skip
         sides = Directory.of(source), Directory.of(target)
         return await merger.merge(self._core, self._options, *sides, wishes)
@@ -1295,6 +1297,7 @@ class AsyncClient(ReadHandle):
         keep_s: float = LEASE_S,
         expect: str | None = None,
         git: str | None = None,
+        on_plan: OnPlan | None = None,
     ) -> MergeResult:
         """Reverse a merge, and keep what has changed since. The clone can then be merged again.
 
@@ -1312,8 +1315,9 @@ class AsyncClient(ReadHandle):
             reason = "0 is no merge: it was a dry run, or there was nothing to merge"
             raise InvalidArgument(reason)
         wishes = Wishes(
-            dry_run, ours, theirs, ignore, text, replace, message, keep_s, expect=expect, git=git
-        )
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s,
+            expect=expect, git=git, on_plan=on_plan,
+        )  # fmt: skip
         return await merger.merge(self._core, self._options, merge, Directory.of(path), wishes)
 
     async def rollback(

@@ -42,6 +42,7 @@ VIEWS: Final[dict[str, Handler]] = {
 
 CHANGES: Final[dict[str, Handler]] = {
     "/review/merge": review.merge,
+    "/review/fetch": review.fetch,
     "/review/leave-out": review.leave_out,
     "/review/discard": review.discard,
     "/files/snapshots": versions.take_snapshot,

@@ -44,9 +44,11 @@ class Plan(NamedTuple):
         return is_hinted or any(".git" in one.path.split("/") for one in self.conflicts)
 
 
-def choices_of(visit: Visit) -> dict[str, Any]:
+def choices_of(visit: Visit, *, may_skip: bool) -> dict[str, Any]:
     """Return the options of a merge that settle its conflicts and leave paths out."""
     found: dict[str, Any] = {"text": bool(visit.get("text"))}
+    if may_skip and not visit.get("with_ignored"):
+        found["skip_ignored"] = True
     for option, field in (("ours", "ours"), ("theirs", "theirs"), ("ignore", "without")):
         found[option] = [*map(_pattern, visit.query.get(field, ()))]
     if visit.get("all") in {"ours", "theirs"}:
@@ -64,9 +66,8 @@ def _pattern(path: str) -> str:
     return "./" + re.sub(r"[ \r\n]\Z", r"[\g<0>]", escaped)
 
 
-async def plan_of(visit: Visit, merge: Merge, owner: Attr | None) -> Plan:
+async def plan_of(visit: Visit, merge: Merge, owner: Attr | None, choices: dict[str, Any]) -> Plan:
     """Return the plan for a visit. `owner`: the target, if the visitor may use `chown`."""
-    choices = choices_of(visit)
     if not any(choices.values()):
         plan = first = await _plan(merge)
     elif visit.get("seen"):  # an earlier page has shown `first`, which must still hold

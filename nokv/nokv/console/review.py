@@ -14,13 +14,14 @@ from starlette.responses import Response
 
 from nokv import errors
 from nokv.client import AsyncClient, LogEntry
-from nokv.client.inner import GitRepository, Ordered, Tree, base_tree
+from nokv.client.inner import GitRepository, Ordered, Tree, base_tree, is_in_repository
 from nokv.concurrency.tasks import in_parallel
 from nokv.console.cards import Cards, Side
 from nokv.console.changes import PAGE, arranged, page_of
 from nokv.console.plans import Merge, Plan, choices_of, plan_of
 from nokv.console.versions import merge_in_log
 from nokv.console.visits import Visit, go, query_of, url, user
+from nokv.watchers import merging
 
 LISTED: Final = 50
 """Copies on a page of the list."""
@@ -49,6 +50,8 @@ class Subject(NamedTuple):
     exit_code: int | None = None
     is_sandboxed: bool = False
     is_merged: bool = False
+    checkout: str = ""
+    """The local checkout of a private copy, which can then only be fetched."""
 
 
 class History(NamedTuple):
@@ -119,6 +122,7 @@ async def changes(visit: Visit) -> Response:
         for one, _ in conflicts
         if any(PurePosixPath(one.path) in PurePosixPath(it.path).parents for it in plan.conflicts)
     }
+    values["can_fetch"] = await _can_fetch(visit, subject)
     values["has_git"] = shutil.which("git")  # it merges lines
     return visit.page("review", subject=subject, plan=plan, conflicts=conflicts, **values)
 
@@ -128,13 +132,39 @@ async def _compared(visit: Visit, subject: Subject) -> tuple[Plan, Ordered]:
     with suppress(*_GONE, errors.NotADirectory):
         top = await fs.stat(subject.target)
         owner = top if subject.kind != "undo" and fs.core.caller.uid in {0, top.uid} else None
-    plan = await plan_of(visit, subject.merge, owner)
+    choices = choices_of(visit, may_skip=await _may_skip(visit, subject))
+    plan = Plan() if subject.checkout else await plan_of(visit, subject.merge, owner, choices)
     rows = plan.result.changes if plan.result else ()
     if plan.result is None:  # show at least how the copy differs
         old = old._replace(at=subject.start)
         with suppress(*_GONE):
             rows = tuple([one async for one in fs.diff(old.name, subject.source.name)])
     return plan, await arranged(fs, rows, old, subject.source)
+
+
+async def _may_skip(visit: Visit, subject: Subject) -> bool:
+    return subject.kind != "undo" and await is_in_repository(visit.fs, subject.target)
+
+
+async def _can_fetch(visit: Visit, subject: Subject) -> bool:
+    """Return whether a fetch is offered. A visitor of a shared console must not write its disk."""
+    if subject.checkout:
+        return not visit.is_shared
+    with suppress(*_GONE):
+        return bool(subject.start) and await visit.fs.is_dir(f"{subject.target}/.git")
+    return False
+
+
+async def fetch(visit: Visit) -> Response:
+    """Bring the work of a private copy into the original's repository, as a branch."""
+    subject = await _subject(visit)
+    if not await _can_fetch(visit, subject):
+        hint = "for a private copy of a git repository, use nokv run --fetch"
+        raise errors.InvalidArgument("this console cannot fetch {}", subject.title, hint=hint)
+    found = await visit.fs.runs.fetch(
+        visit.get("copy"), None if subject.checkout else subject.target
+    )
+    return visit.page("fetched", subject=subject, found=found)
 
 
 async def leave_out(visit: Visit) -> Response:
@@ -150,7 +180,9 @@ async def merge(visit: Visit) -> Response:
     options |= {"chown": True} if visit.get("chown") and subject.kind != "undo" else {}
     expect = visit.get("chown") or visit.get("expect")
     try:
-        result = await subject.merge(expect=expect, **options, **choices_of(visit))
+        choices = choices_of(visit, may_skip=await _may_skip(visit, subject))
+        attempt = partial(subject.merge, expect=expect, **options, **choices)
+        result = await merging(visit.fs, subject.target, attempt)
     except (errors.PredicateFailed, errors.MergeConflict):
         return _again(visit, subject)
     _MERGED[visit.fs] = {subject.link: result.repositories}
@@ -175,7 +207,7 @@ async def discard(visit: Visit) -> Response:
 
 def _again(visit: Visit, subject: Subject) -> Response:
     """Show the present state. Conflicts need new choices, but left-out paths remain so."""
-    kept = {name: visit.query.get(name) for name in ("without", "without_all")}
+    kept = {name: visit.query.get(name) for name in ("without", "without_all", "with_ignored")}
     return go(f"{subject.link}&{query_of(**kept, done='changed')}")
 
 
@@ -223,6 +255,7 @@ async def _copy(fs: AsyncClient, name: str, owners: dict[str, str]) -> Subject:
         partial(fs.runs.merge, name, target, git="branch"),
         partial(base_tree, fs, run.copy, target), partial(fs.runs.discard, name, target),
         run.snapshot, status.state, status.exit_code, status.is_sandboxed, status.is_merged,
+        run.checkout,
     )  # fmt: skip
 
 

@@ -13,6 +13,7 @@ from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
 from nokv.errors import NotFound
 from nokv.types.merges import UNDO_PREFIX
+from nokv.watchers import replacing
 
 PAGE: Final = 100
 
@@ -45,13 +46,14 @@ async def restore_path(visit: Visit) -> Response:
         if outcome.error is not None and len(failures) < PAGE:
             failures.append(outcome)
 
-    result = await visit.fs.restore(
-        visit.path,
-        visit.get("at"),
-        only_missing=not visit.get("all"),
-        on_recent=recent.append,
-        on_outcome=note,
-    )
+    async with replacing(visit.fs, visit.path, visit.get("at")):
+        result = await visit.fs.restore(
+            visit.path,
+            visit.get("at"),
+            only_missing=not visit.get("all"),
+            on_recent=recent.append,
+            on_outcome=note,
+        )
     return visit.page("restored", result=result, failures=failures, recent=recent)
 
 
@@ -108,7 +110,8 @@ async def roll_back(visit: Visit) -> Response:
     """Restore a directory from a snapshot, unless it has changed since the page was shown."""
     if visit.get("expect") != digest(await _lost_by_rollback(visit)):
         return go(visit.but(expect=None, page=None, file=None, done="changed"))
-    await visit.fs.rollback(visit.path, visit.get("to"))
+    async with replacing(visit.fs, visit.path, visit.get("to")):
+        await visit.fs.rollback(visit.path, visit.get("to"))
     return go(url("/files/history", path=visit.path, done="rolled"))
 
 

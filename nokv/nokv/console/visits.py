@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from nokv.client import AsyncClient, SnapshotView
+from nokv.client.inner import by_folder
 from nokv.console.text import marked
 from nokv.errors import InvalidArgument
 from nokv.types.display import duration, plural, shown, size
@@ -153,5 +154,5 @@ _TEMPLATES: Final = jinja2.Environment(
 _TEMPLATES.globals.update(url=url, child=child)
 _TEMPLATES.filters.update(age=_age, moment=_moment, duration=duration, plural=plural, size=size)
 _TEMPLATES.filters.update(utc=lambda wall_ns: _moment(wall_ns)[:19].replace("T", " ") + " UTC")
-_TEMPLATES.filters.update(user=user, filemode=stat.filemode)
+_TEMPLATES.filters.update(user=user, by_folder=by_folder, filemode=stat.filemode)
 _TEMPLATES.filters.update(plain=lambda text: escape(shown(text)))  # where HTML allows no element

@@ -60,8 +60,8 @@ def test_merge_if_ok_keeps_a_copy_that_is_still_of_use(
         repository = Mock(is_partial=is_partial)
         return (await real(*arguments, **options))._replace(left_out=(), repositories=(repository,))
 
-    async def perform(merging, *_) -> int:
-        await merging
+    async def perform(_fs, merging, *_) -> int:
+        await merging(on_plan=None)
         return 0
 
     async def end(options) -> int:

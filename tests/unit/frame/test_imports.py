@@ -40,7 +40,8 @@ ARROWS: dict[str, set[str]] = {
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client", "nokv.concurrency"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
-    "nokv.console": VOCABULARY | {"nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
+    "nokv.console": VOCABULARY
+    | {"nokv.watchers", "nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
     "nokv.gateway": VOCABULARY
     | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.concurrency", "nokv.monitoring"}
     | {"nokv.serving"},
@@ -50,6 +51,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.monitoring": {"nokv.wire"},
     # The mount table of this machine, for the command line and the mount.
     "nokv.mounts": {"nokv.errors"},
+    "nokv.watchers": {"nokv.client", "nokv.errors", "nokv.mounts"},
     "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}

@@ -125,10 +125,12 @@ async def accept_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Namespace) -> int:
     """Accept a copy and print how to undo it, or why the copy remains."""
+    from nokv.watchers import replacing
+
     run = await fs.runs.get(name)
     path, settings = path or run.path, await _git_settings(fs, name)
     try:
-        async with mount_paths.awaiting_change(path):
+        async with mount_paths.awaiting_change(path), replacing(fs, path, run.copy):
             undo = await fs.runs.accept(name, path, force=options.force)
     except NokvError as error:
         if error.hint and (cluster := options.printed.cluster):
@@ -197,16 +199,16 @@ async def try_merge(
     """
     is_partial, chosen = False, merge.chosen(options)
 
-    async def merging() -> MergeResult:
+    async def merging(on_plan: Callable[[MergeResult], object]) -> MergeResult:
         nonlocal is_partial
-        result = await fs.runs.merge(run.name, path, force=options.force, **chosen)
+        result = await fs.runs.merge(run.name, path, force=options.force, on_plan=on_plan, **chosen)
         is_partial = bool(result.skipped) or any(one.is_partial for one in result.repositories)
         if any(f"/{path}".endswith("/.git") for path in result.left_out):
             is_partial |= (await fs.runs.status(run.name)).is_sandboxed
         return result
 
     try:
-        code = await merge.perform(merging(), path or run.path, options, options.printed, show)
+        code = await merge.perform(fs, merging, path or run.path, options, options.printed, show)
     except NokvError as error:
         complain(error)
         if isinstance(error, NotFound) and not await fs.exists(path or run.path):

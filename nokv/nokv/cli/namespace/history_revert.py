@@ -141,10 +141,13 @@ def add_revert(parser: argparse.ArgumentParser) -> None:
 
 
 async def _revert(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.watchers import replacing
+
     if options.at:
         past = fs.at(options.at)
         options.generation = (await past.stat(options.path)).generation
         note_time(await past.taken_ns(options.path))
-    attr = await fs.revert(options.path, options.generation)
+    async with replacing(fs, options.path):
+        attr = await fs.revert(options.path, options.generation)
     print(f"{output.shown(options.path)}: generation {attr.generation}, {output.size(attr.size)}")
     return 0

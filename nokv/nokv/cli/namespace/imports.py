@@ -149,7 +149,7 @@ async def _import_new(fs: AsyncClient, options: argparse.Namespace) -> None:
 
 
 async def _refresh(fs: AsyncClient, options: argparse.Namespace) -> int:
-    async def merging() -> MergeResult:
+    async def merging(**_: object) -> MergeResult:
         with _steps() as on_step:
             done = await fs.sources.refresh(
                 options.path, ours=options.ours, theirs=options.theirs, replace=options.replace,
@@ -158,7 +158,7 @@ async def _refresh(fs: AsyncClient, options: argparse.Namespace) -> int:
             )  # fmt: skip
         return done.merge
 
-    return await merge.perform(merging(), options.path, options, options, cure=_CONFLICTS)
+    return await merge.perform(fs, merging, options.path, options, options, cure=_CONFLICTS)
 
 
 async def _copy(fs: AsyncClient, options: argparse.Namespace) -> int:

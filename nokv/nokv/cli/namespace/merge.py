@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import mount_paths, output
@@ -19,7 +19,7 @@ from nokv.errors import MergeConflict, NotADirectory, UsageError
 from nokv.types.limits import MERGE_STEPS_MAX
 
 if TYPE_CHECKING:
-    from nokv.client import AsyncClient, Conflict, Difference, GitCommit, GitRepository, MergeResult
+    from nokv.client import AsyncClient, Conflict, GitCommit, GitRepository, MergeResult
 
 LEFT_OUT_MAX: Final = 10
 """Ignored paths that are printed."""
@@ -142,16 +142,19 @@ async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
         if await fs.is_file(path):
             raise NotADirectory("{} is not a directory", path, hint="to copy a file: nokv cp")
     if options.undo is None:
-        merging = fs.merge(options.source, options.target, force=options.force, **chosen(options))
+        merging = partial(
+            fs.merge, options.source, options.target, force=options.force, **chosen(options)
+        )
     else:
         how = chosen(options)
         del how["chown"], how["skip_ignored"]
-        merging = fs.undo_merge(options.target, options.undo, **how)
-    return await perform(merging, options.target, options, options)
+        merging = partial(fs.undo_merge, options.target, options.undo, **how)
+    return await perform(fs, merging, options.target, options, options)
 
 
 async def perform(
-    merging: Awaitable[MergeResult],
+    fs: AsyncClient,
+    merging: Callable[..., Awaitable[MergeResult]],
     target: str,
     options: argparse.Namespace,
     printed: argparse.Namespace,
@@ -161,11 +164,13 @@ async def perform(
     """Run a merge, and print its changes and how to undo it, or its conflicts.
 
     `printed` names the cluster for printed commands, and `cure` is the hint for conflicts.
-    Return the exit code.
+    `merging` takes `on_plan`. Return the exit code.
     """
+    from nokv import watchers
+
     is_shown = mount_paths.is_shown(target)  # afterwards, the present directory may be replaced
     try:
-        done = await merging
+        done = await watchers.merging(fs, target, merging, waits=is_shown)
     except MergeConflict as error:
         if options.json:
             conflicts = [_conflict_fields(one) for one in error.conflicts]
@@ -182,10 +187,6 @@ async def perform(
             error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)
         return EXIT_FAILED
-    is_for_git = done.repositories and done.changes  # `git add` skips a file with its old time
-    is_stale = done.is_replaced or is_for_git or any(map(_takes_a_name, done.changes))
-    if is_shown and done.id and is_stale:
-        await asyncio.sleep(mount_paths.REMEMBERED_S)
     if options.json:
         output.line(_fields(done, target) | _expect(done.expect, options))
         return 0
@@ -272,12 +273,6 @@ def _repository_fields(one: GitRepository) -> dict[str, Any]:
 def _expect(value: str, options: argparse.Namespace) -> dict[str, str]:
     is_wanted = "expect" in options and (options.dry_run or options.expect)  # not for an import
     return {"expect": value} if value and is_wanted else {}
-
-
-def _takes_a_name(change: Difference) -> bool:
-    """Return whether a name no longer leads to the inode that a kernel may remember."""
-    before, after = change.before, change.after
-    return before is not None and (change.kind != "M" or not after or after.inode != before.inode)
 
 
 def _fields(done: MergeResult, target: str) -> dict[str, Any]:

@@ -77,6 +77,7 @@ def _run_rollback(options: argparse.Namespace) -> int:
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.trees.walk import look_up
     from nokv.client.versions.clones_workspaces import view_at
+    from nokv.watchers import replacing
 
     keep_s = options.keep / 1e9
     if not options.path.strip("/"):
@@ -88,7 +89,10 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     before = await look_up(fs, options.path)
     is_ordinary = before is not None and await view_at(fs.core, fs.core.options, before) is None
     try:
-        async with mount_paths.awaiting_change(options.path) as is_shown:
+        async with (
+            mount_paths.awaiting_change(options.path) as is_shown,
+            replacing(fs, options.path, options.snapshot),
+        ):
             undo = await fs.rollback(
                 options.path, options.snapshot, keep_s=keep_s, on_recent=recent.append
             )
@@ -123,6 +127,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.times import moment_ns
+    from nokv.watchers import replacing
 
     past = fs.at(options.snapshot)
     try:
@@ -132,13 +137,16 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
             error.hint = f"a time begins with @: {quoted('@' + options.snapshot)}"
         raise
     with output.status():
-        done = await fs.restore(
-            options.path,
-            past.name,
-            only_missing=options.missing,
-            on_recent=lambda writes: _warn(writes, "they go to the trash; restart their programs"),
-            on_outcome=(failures := Failures()),
-        )
+        async with replacing(fs, options.path, past.name):
+            done = await fs.restore(
+                options.path,
+                past.name,
+                only_missing=options.missing,
+                on_recent=lambda writes: _warn(
+                    writes, "they go to the trash; restart their programs"
+                ),
+                on_outcome=(failures := Failures()),
+            )
     code = failures.finish()
     if options.json:
         fields = {"snapshot": options.snapshot, "wall_ns": wall_ns} | done._asdict()

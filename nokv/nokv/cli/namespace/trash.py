@@ -103,6 +103,7 @@ def _contents(row: TrashRow) -> str:
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.entries import is_same
     from nokv.client.shell import globs, trash
+    from nokv.watchers import replacing
 
     rows = await fs.trash.list()
     newest = {row.path_text: row for row in sorted(rows, key=lambda row: row.trash)}
@@ -115,7 +116,8 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
         path = options.to or row.path_text
         where, before = output.shown(path), await _lstat(fs, path)
         try:
-            replaced = await trash.restore(fs, row, options.to, exchange=options.exchange)
+            async with replacing(fs, path):
+                replaced = await trash.restore(fs, row, options.to, exchange=options.exchange)
         except AlreadyExists:
             hint = "restore it elsewhere: --to PATH; or move what is there to the trash:"
             message = f"{path} already exists"

@@ -1,7 +1,8 @@
 """Private copies of a directory, whose changes the original accepts or not: `fs.runs`.
 
 A copy is in the caller's own directory in `/.nokv`. A snapshot of it, made at once, shows what it
-began with, and has the original's path. When this snapshot expires, the cluster removes the copy.
+began with, and has the original's path. When this snapshot expires, the cluster removes the copy,
+or moves it to the trash if it has changes that are not merged.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from nokv.client.versions.clones_workspaces import clone_to, replace_contents
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
-from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.merging.results import MergeResult, OnPlan
 from nokv.client.versions.snapshots import (
     LEASE_S,
     Snapshots,
@@ -77,7 +78,7 @@ from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.locks import LockConflict, LockKind, TestLock
 from nokv.types.logs import LogReply, ReadLog, RecordKind
 from nokv.types.reads import DirPage, ReadDir
-from nokv.types.runs import BeginWork, EndWork, GetWork, WorkReply
+from nokv.types.runs import COPY_NAME, BeginWork, EndWork, GetWork, WorkReply
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
 from nokv.types.values import At, Attr, FileType
@@ -92,7 +93,7 @@ USE: Final = reserved.RUN
 """The use of the directory in `/.nokv` that has the copies."""
 
 
-NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,49}")
+NAME: Final = re.compile(COPY_NAME)
 
 ACCEPT_S: Final = 600.0
 """Lease of the snapshots that `accept` needs for itself."""
@@ -384,7 +385,8 @@ class Runs(Part):
         except NotFound:
             who, option = ("you have", "") if last == name else ("there is", " --all")
             message = f"{who} no copy named {name}"
-            raise NotFound(message, hint=f"list them: nokv run --list{option}") from None
+            hint = f"list them: nokv run --list{option}; if it has expired: nokv trash list"
+            raise NotFound(message, hint=hint) from None
         return await self._run(owner, last, found)
 
     async def _split(self, name: str) -> tuple[str, str]:
@@ -663,6 +665,7 @@ class Runs(Part):
         git: str | None = None,
         chown: bool = False,
         skip_ignored: bool = False,
+        on_plan: OnPlan | None = None,
     ) -> MergeResult:
         """Bring the changes of a copy into the original, which keeps its own.
 
@@ -680,7 +683,7 @@ class Runs(Part):
         reserved.refuse_checkout(run.path, run.name)
         wishes = Wishes(
             dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
-            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored,
+            expect=expect, git=git, chown=chown, skip_ignored=skip_ignored, on_plan=on_plan,
         )  # fmt: skip
         source = Directory(_address(run), plain_path(run.copy))
         target = Directory.of(run.path if path is None else path)

@@ -37,7 +37,7 @@ from nokv.client.versions.merging.rebuilt import Rebuilt
 from nokv.client.versions.merging.report import changes_of, lost_paths
 from nokv.client.versions.merging.repositories import policy
 from nokv.client.versions.merging.repositories.policy import Policy
-from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.merging.results import MergeResult, OnPlan
 from nokv.client.versions.merging.staging import Planned, split
 from nokv.client.versions.merging.states import Shield, States
 from nokv.client.versions.merging.steps import Steps
@@ -146,6 +146,7 @@ class Wishes(NamedTuple):
     git: str | None = None
     chown: bool = False
     skip_ignored: bool = False
+    on_plan: OnPlan | None = None
 
 
 async def merge(
@@ -326,6 +327,8 @@ class _Attempt(_Pinning):
         is_empty = tree.is_empty and not (undoes or has_commits)
         if is_empty or (wishes.dry_run and not self._is_safe):
             return result
+        if wishes.on_plan and not wishes.dry_run:
+            wishes.on_plan(result)
         op = self._command(pins, sides, ignore, rules)
         stored = StoredImports(self._core, self._options, *target, goes_back=bool(undoes))
         if not (wishes.dry_run or wishes.keeps_own) and any(map(_may_be_foreign, self._files)):

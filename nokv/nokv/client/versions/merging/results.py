@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from nokv.client.versions.diff import Difference
@@ -100,3 +101,6 @@ class MergeResult(NamedTuple):
         """The `changes` outside the directories that `repositories` describes."""
         described = tuple(f"{one.path}/" for one in self.repositories)
         return tuple(one for one in self.changes if not one.path.startswith(described))
+
+
+OnPlan = Callable[[MergeResult], object]

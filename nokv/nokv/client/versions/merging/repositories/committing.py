@@ -30,9 +30,9 @@ class MergedPaths:
 
     def __init__(self, tree: bytes, folders: Sequence[Folder], sides: Sides) -> None:
         self._tree, self._folders = tree, folders
-        self._theirs, self._ours = ({entry[0] for entry in one.whole_index} for one in sides[1:])
+        theirs, self._ours = ({entry[0] for entry in one.whole_index} for one in sides[1:])
         self._known = self._ours | {one[:-1] for path in self._ours for one in prefixes(path)}
-        self._tracked = self._ours | self._theirs
+        self._tracked = self._ours | theirs
         ignores = UserSettings(sides.target.config).ignores
 
         def rules(folder: Folder) -> PathRules:
@@ -60,7 +60,7 @@ class MergedPaths:
         if any(path in self._ours for one in directories for path in self._inside(one)):
             # `git commit PATH` refuses a file that has become a directory.
             return stage, [f"{git} diff --cached --stat --exit-code", *stage, f"{git} commit"]
-        new = plain - (self._ours & self._theirs)
+        new = plain - self._ours
         return stage, each(("add", new), ("add -f", forced), ("commit", plain | forced))
 
     def _choose(
