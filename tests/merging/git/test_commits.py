@@ -45,10 +45,11 @@ def test_both_sides_commit(project: Project, base: str, theirs: str, ours: str) 
     project.begin(f"commit a agent; {theirs}", f"commit b owner; {ours}", base)
     head = project.ours("git rev-parse HEAD; git ls-files -s")
     (found,) = project.merge().repositories
-    assert (found.outcome, found.warnings, len(found.refs)) == ("branch", (), 1)
+    is_rewritten = "reset" in ours  # so the commits can only be squashed
+    assert (found.outcome, len(found.warnings), len(found.refs)) == ("branch", is_rewritten, 1)
     assert "agent" in [one.subject for one in found.commits]
     assert project.ours("git rev-parse HEAD; git ls-files -s") == head
-    project.ours(found.next_steps[1][1])
+    project.ours("export GIT_EDITOR='echo agent >'; " * is_rewritten + found.next_steps[1][1])
     assert project.subjects("--no-merges main") == {"agent", "owner"}
     assert project.ours("git status -s; git show HEAD:a HEAD:b").split() == ["agent", "owner"]
     assert not project.merge().id
@@ -279,7 +280,9 @@ def test_contents_that_no_file_shows_are_named(project: Project) -> None:
             project.copy, project.repo, dry_run=True, **options
         ).repositories
         assert found.is_partial == (found.outcome == "branch")
-        return {path for one in found.warnings for path in one.rpartition(": ")[2].split(", ")}
+        return {
+            path for one in found.warnings for path in one.partition(": ")[2].split(", ") if path
+        }
 
     assert named() == {"hidden", "staged"}
     assert named(git="branch", ignore="secret") == {"secret", "staged"}

@@ -89,4 +89,4 @@ def test_the_printed_push_never_moves_a_branch_of_the_owner(project, tmp_path):
     project.ours(f"git clone -q --bare . {tmp_path}/r; git remote add origin {tmp_path}/r")
     project.fs.write_text(f"{project.fs.runs.start(project.repo, 'main').copy}/a", "1")
     project.ours(dict(project.fs.runs.fetch("main").next_steps)["push it"])
-    assert project.ours("git show origin/main:a origin/nokv/main:a").split() == ["0", "1"]
+    assert project.ours(f"git -C {tmp_path}/r show main:a nokv/main:a").split() == ["0", "1"]

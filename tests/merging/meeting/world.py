@@ -216,12 +216,13 @@ class World:
         return self.cluster.internal(op)
 
     async def expire(self) -> None:
-        """Let more than a week pass."""
-        self.cluster.cluster_ns += 8 * 24 * HOUR_NS
-        self.cluster.internal(ExpireSnapshots(4096))
-        self.cluster.internal(ExpireTrash(4096))
+        """Let more than a week pass, and another one for the copies that went to the trash."""
         copies = PrivateCopies(self.cluster.operator)
         for _ in range(2):
+            self.cluster.cluster_ns += 8 * 24 * HOUR_NS
+            self.cluster.internal(ExpireSnapshots(4096))
+            self.cluster.internal(ExpireTrash(4096))
+            await copies.remove()
             await copies.remove()
 
     async def collect(self) -> None:

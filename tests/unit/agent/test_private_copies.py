@@ -121,3 +121,13 @@ def test_copies_need_permission_to_write(cluster, repo, write):
                 assert (await client.call_tool(tool, {"path": copy})).is_error != write
 
     asyncio.run(main())
+
+
+def test_a_merge_skips_and_names_what_git_ignores(fs, agent, repo):
+    fs.publish(f"{repo}/.git", {"info/exclude": b"*.log"})
+    copy = agent.start().copy
+    for name in "new", "chat.log":
+        agent.write(f"{copy}/{name}", "1")
+    assert "chat.log" in agent.merge(copy, skip_ignored=True).note
+    assert fs.listdir(repo) == [".git", "a", "d", "new"]
+    agent.discard(copy)

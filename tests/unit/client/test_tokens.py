@@ -262,3 +262,12 @@ async def test_the_sweep_deletes_only_what_a_publish_has_left_out(monkeypatch) -
         assert await collector.sweep() == len(named)
         assert await stored() == named
         assert not (await operator.core.read(ListNamed(session, 0, 99), NamedReply)).uploads
+
+
+@in_loop
+async def test_a_token_merges_without_what_git_ignores() -> None:
+    async with with_token() as (running, _, secret), running.connect(token=secret) as fs:
+        await fs.publish("/a/w/.git", {"info/exclude": b"*.log", "hooks/x": b""})
+        run = await fs.runs.start("/a/w")
+        await fs.publish(f"{run.copy}/d", {"new": b"", "a.log": b""})
+        assert (await fs.runs.merge(run.name, skip_ignored=True)).skipped == ("d/a.log",)
