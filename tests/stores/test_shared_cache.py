@@ -6,13 +6,14 @@ import json
 import pickle
 import random
 import secrets
+import shutil
 import signal
 import ssl
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 from tests.posix.conftest import Namespace
@@ -24,7 +25,14 @@ from nokv.cache_server.nginx import MODULE
 from nokv.client.datasets.dataset_files import DatasetFiles
 from nokv.client.files.read import fetch_map
 from nokv.client.sync import run_with
-from nokv.errors import ConfigError, ObjectCorrupt, ObjectMissing, TokenRefused, Unavailable
+from nokv.errors import (
+    ConfigError,
+    NoSpace,
+    ObjectCorrupt,
+    ObjectMissing,
+    TokenRefused,
+    Unavailable,
+)
 from nokv.objects.cache.passes import Passes
 from nokv.objects.cache.shared_settings import find_shared
 from nokv.objects.read_tickets import ticket_of
@@ -165,6 +173,8 @@ PLANTED = {
 from nokv.cache_server.nginx import _Template as T
 T.substitute = lambda *a, f=T.substitute: f(*a).replace("(if-)?range", "range")""",
     "no length": """
+from nokv.cache_server.nginx import _Template as T
+T.substitute = lambda *a, f=T.substitute: f(*a).replace("js_header_filter", "#")
 from aiohttp.web import Response as R
 R.prepare = lambda self, request, f=R.prepare: (
     setattr(R, "content_length", None), setattr(R, "_start", R.__base__._start), f(self, request)
@@ -179,6 +189,35 @@ def test_a_cache_that_ignores_a_range_is_caught(site, bug):
         nokv=[sys.executable, "-c", f"{PLANTED[bug]}\nfrom nokv.cli.main import main\nmain()"]
     )
     assert leaks(site)
+
+
+@long
+def test_no_flipped_bit_in_a_header_gives_other_bytes(site):
+    cache = site.serve()
+    request = site.request_for(site.connect(token=site.token()), "01")
+    site.get(*request)
+    until(cache.entries)
+    whole = (entry := cache.entries()[0]).read_bytes()
+    for place in *range(64), *range(whole.index(b"KEY"), whole.index(SMALL["00"])):
+        until(lambda: [*entry.parent.iterdir()] == [entry])
+        entry.write_bytes(b"%b%c%b" % (whole[:place], whole[place] ^ 1, whole[place + 1 :]))
+        if place == 57:  # the start of the body, which nginx remembers
+            cache.stop()
+            cache.start()
+            cache.wait()
+        with suppress(OSError):
+            status, data = site.get(*request)
+            assert data == SMALL["01"] or (status >= 400 and len(data) < 500), place
+
+
+@long
+def test_a_cache_outlives_its_objects_but_not_its_folder(site):
+    cache = site.serve()
+    shutil.rmtree(cache.folder / "objects")
+    until((cache.folder / "objects").exists)
+    assert site.read().bypassed == 0
+    cache.folder.rename(site.folder / "removed")
+    assert cache.process.wait(60) == 1
 
 
 @long
@@ -227,8 +266,7 @@ def test_a_restart_keeps_entries_and_a_read_repairs_damaged_ones(site):
     cache.start()
     cache.wait()
     assert (site.read().bypassed, site.fills()) == (0, 0)
-    site.patch.setattr(shared_cache, "SILENT_S", 8)
-    for damage in bytes.upper, lambda data: data[:-9] + bytes(9), lambda data: data[:-9]:
+    for damage in bytes.upper, lambda data: data[:-9] + bytes(9), lambda data: data[:999]:
         before = site.fills()
         for entry in cache.entries():
             entry.write_bytes(damage(entry.read_bytes()))
@@ -276,6 +314,7 @@ def test_the_objects_of_a_lost_cache_go_to_the_next_one(site, number):
     site.patch.setattr(shared_cache, "SILENT_S", 8)
     counts = site.read()
     assert (counts.failures, counts.bypassed, site.fills()) == (1, 0, objects)
+    site.connect().warm(site.top)
     for one in lost, *site.caches:
         one.stop()
     assert site.read().bypassed
@@ -293,7 +332,8 @@ def test_each_copy_is_warmed(site):
 def test_a_full_cache_does_not_fetch_an_object_for_each_sample(site):
     site.admin.write_bytes(path := f"{site.top}/huge", data := FILES["large"] * 6)
     site.serve(size="8MiB")
-    fs = site.connect()
+    with pytest.raises(NoSpace):
+        (fs := site.connect()).warm(path)
     for offset in range(0, len(data), 4 << 20):
         assert fs.read(path, offset, 10) == data[offset : offset + 10]
     assert 2 <= site.fills() <= 3
@@ -336,6 +376,8 @@ def test_wrong_certificates_and_second_caches_are_refused(site):
         assert (done.returncode > 0, b"Traceback" in done.stderr) == (True, False)
     site.patch.setenv("NOKV_SHARED_CACHE_CA", str(node.ca))
     assert (site.read().failures, site.fills()) == (1, 0)
+    site.patch.setenv("NOKV_SHARED_CACHE_CA", f"{site.folder}/missing")
+    assert (site.read().failures, site.fills()) == (2, 0)
 
 
 def test_each_spelling_of_the_list_names_the_same_caches(monkeypatch):

@@ -1,8 +1,10 @@
 // Decides whether a request may read its range, before nginx looks into the cache.
 // nokv/objects/cache/passes.py makes passes, and nokv/objects/read_tickets.py makes tickets.
 import crypto from "crypto";
+import fs from "fs";
 
 const SIGNING_KEY = Buffer.from("@key", "hex");
+const BODY_START_AT = 56;
 
 function sign(key, text) {
     return crypto.createHmac("sha256", key).update(text).digest("hex");
@@ -65,4 +67,30 @@ function allowedBytes(r) {
     return start < end && end <= coveredEnd(r, key, name[1], start) ? end - start : 0;
 }
 
-export default { allowedBytes };
+// Return the length of the object in a cache file: see ngx_http_file_cache_header_t, version 5.
+function storedBytes(uri) {
+    const name = crypto.createHash("md5").update(uri).digest("hex");
+    const file = fs.openSync(`objects/${name.slice(30)}/${name.slice(28, 30)}/${name}`, "r");
+    try {
+        const head = Buffer.alloc(BODY_START_AT + 2);
+        fs.readSync(file, head, 0, head.length, 0);
+        return fs.fstatSync(file).size - head.readUInt16LE(BODY_START_AT);
+    } finally {
+        fs.closeSync(file);
+    }
+}
+
+// Close the connection if a cache file is damaged, so that the client asks for a refill. nginx
+// would send other bytes than the range, or none at all.
+function checkAnswer(r) {
+    const isHit = r.variables.upstream_cache_status === "HIT";
+    if (isHit || r.status === 200) {
+        const length = parseInt(r.headersIn["X-Shape"], 10);
+        const hasLength = r.status === 200 && Number(r.headersOut["Content-Length"]) === length;
+        if (!hasLength || (isHit && storedBytes(r.uri) !== length)) {
+            throw Error("the object is damaged");
+        }
+    }
+}
+
+export default { allowedBytes, checkAnswer };

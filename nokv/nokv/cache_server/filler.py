@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 from collections import Counter
 from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 from typing import Final
 
 from aiohttp import web
@@ -30,10 +32,11 @@ class Filler:
     misses to the bucket, unless they want most of their object.
     """
 
-    def __init__(self, store: ObjectStore, size_bytes: int) -> None:
+    def __init__(self, store: ObjectStore, folder: Path, size_bytes: int) -> None:
         self.requests: Final = Counter(dict.fromkeys(OUTCOMES, 0))
         self.hit_bytes = self.fills = self.filled_bytes = 0
         self._store = store
+        self._folder = folder
         self._size_bytes = self._credit_bytes = size_bytes
         self._slots = asyncio.Semaphore(FILLS_MAX)
         self._hedging = Hedging()
@@ -52,7 +55,8 @@ class Filler:
     async def answer(self, request: web.BaseRequest) -> web.Response:
         """Return an object with its length. Without that, nginx would ignore the client's range."""
         is_admitted = "1" in map(request.headers.get, ("x-admit", "x-refill"))
-        if self._credit_bytes <= 0 and not is_admitted:
+        has_room = shutil.disk_usage(self._folder).free > 2 * BLOCK_BYTES
+        if not (has_room and (is_admitted or self._credit_bytes > 0)):
             return web.Response(status=HTTPStatus.SEE_OTHER)
         try:
             async with self._slots:

@@ -14,13 +14,14 @@ from string import Template
 from typing import Final, NamedTuple
 
 from nokv.errors import ConfigError
+from nokv.types.limits import BLOCK_BYTES
 
 MODULE: Final = Path("/usr/lib/nginx/modules/ngx_http_js_module.so")
 FILES_MAX: Final = 65_536
 INDEX_SHARE: Final = 1000
 """An entry of the index has 128 bytes, so this is enough for objects of 128 KB."""
 FREE_BYTES: Final = 1 << 30
-"""nginx evicts objects to keep this much of the disk free, or a twentieth of the cache's size."""
+"""nginx evicts objects to keep this much of the disk free, or a twentieth of a small disk."""
 POLL_S: Final = 0.02
 
 
@@ -73,7 +74,7 @@ def _configure(settings: Settings) -> None:
         files=files,
         connections=files // 4,
         index_bytes=max(1 << 20, settings.size_bytes // INDEX_SHARE),
-        free_bytes=min(FREE_BYTES, settings.size_bytes // 20),
+        free_bytes=min(FREE_BYTES, max(4 * BLOCK_BYTES, shutil.disk_usage(folder).total // 20)),
         **settings._asdict(),
     )
 

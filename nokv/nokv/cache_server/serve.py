@@ -41,9 +41,9 @@ async def serve(
 
     Raises:
         ConfigError: a setting is wrong, or another cache uses the folder.
-        Unavailable: nginx has ended.
+        Unavailable: nginx has ended, or its files were removed.
     """
-    filler = Filler(store, settings.size_bytes)
+    filler = Filler(store, settings.folder, settings.size_bytes)
     async with AsyncExitStack() as stack:
         secrets = await _secrets(settings, store)
         folder = stack.enter_context(_locked(settings.folder))
@@ -63,6 +63,9 @@ async def serve(
         stack.callback(counting.cancel)
         while process.returncode is None:
             await asyncio.sleep(KEY_S)
+            if not (settings.folder / "filler.sock").exists():
+                raise Unavailable(f"{settings.folder} was emptied", hint="start the cache again")
+            (settings.folder / "objects").mkdir(0o700, exist_ok=True)
             try:
                 if (found := await _secrets(settings, store)) != secrets:
                     nginx.write_access(settings, volume, found[0])

@@ -679,8 +679,8 @@ class ReadHandle:
 
         Raises:
             ConfigError: the client has no disk cache and no shared one, or cannot use its folder.
-            NoSpace: the files do not fit the disk cache.
-            Unavailable: a shared cache has failed.
+            NoSpace: the files do not fit a cache.
+            Unavailable: no shared cache works.
         """
         files = self._files_of(texts(paths), onerror)
         skip = partial(report_skipped, onerror=onerror)

@@ -96,17 +96,25 @@ class Storage:
                     self._signed[router] = store
         return self._signed[router]
 
-    async def shared(self, router: Router, store: ObjectStore) -> SharedReads | None:
-        """Return how a shard's objects are read from shared caches; None without any."""
-        if (settings := self.shared_settings) is None:
-            return None
-        from nokv.objects.transfer.shared_cache import SharedCaches, SharedReads
+    async def shared_caches(self) -> SharedCaches | None:
+        """Return the caches that machines share; None without any."""
+        if (settings := self.shared_settings) is not None:
+            from nokv.objects.transfer.shared_cache import SharedCaches
 
-        async with self._opening:
-            if self._shared is None:
-                self._shared = await asyncio.to_thread(SharedCaches, settings, self.shared_counts)
+            async with self._opening:
+                if self._shared is None:
+                    counts = self.shared_counts
+                    self._shared = await asyncio.to_thread(SharedCaches, settings, counts)
+        return self._shared
+
+    async def shared(self, router: Router, store: ObjectStore) -> SharedReads | None:
+        """Return how a shard's objects are read from them."""
+        if (caches := await self.shared_caches()) is None:
+            return None
+        from nokv.objects.transfer.shared_cache import SharedReads
+
         get_pass = self._signed[router].inner.get_pass if router in self._signed else None
-        return SharedReads(self._shared, router.shard, store, get_pass)
+        return SharedReads(caches, router.shard, store, get_pass)
 
     def get_part(self, router: Router) -> GetPart | None:
         """Return how a token reads, after `signed_store`; None if the client has a store."""

@@ -105,8 +105,8 @@ async def warm(
     progress: Callable[[int], None] | None,
 ) -> None:
     """Put files into the caches; see `ReadHandle.warm`."""
-    disk = core.storage.disk
-    if disk is None and core.storage.shared_settings is None:
+    disk, shared = core.storage.disk, await core.storage.shared_caches()
+    if disk is None and shared is None:
         raise no_cache()
     limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes if disk else math.inf
     with scratch_errors(), closing(Wanted()) as wanted:
@@ -122,6 +122,8 @@ async def warm(
                 break
         if disk is not None:
             await disk.in_turn(partial(disk.folder.check_fit, wanted.disk_bytes))
+        if shared is not None:
+            await shared.check_fit(wanted.n_bytes)
         if on_start is not None:
             on_start(count, wanted.n_bytes)
         await _fetch(core, wanted, locate, skip, progress)

@@ -95,7 +95,7 @@ class HttpClient:
         url: any URL of the server.
         authorities: further certificates to trust, as PEM.
         reuse: whether a connection serves several requests.
-        timeout: None: only for the start of a connection. A body that stalls is returned in part.
+        timeout: None: only for the start of a connection.
         uses_proxy: whether the variables for proxies apply.
     """
 
@@ -169,10 +169,9 @@ class HttpClient:
                     return Answer(answer.status, answer.headers, await _read_start(answer))
                 length, filled = answer.content_length or 0, 0
                 body = self._buffers.take(length if length <= OBJECT_BYTES_MAX else 0)
-                with suppress(aiohttp.SocketTimeoutError):  # as for a cut file in nginx's cache
-                    while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
-                        body[filled : filled + len(chunk)] = chunk
-                        filled += len(chunk)
+                while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
+                    body[filled : filled + len(chunk)] = chunk
+                    filled += len(chunk)
                 return Answer(answer.status, answer.headers, body[:filled])
         except aiohttp.ClientConnectorError as error:
             raise ConnectionError(str(error)) from None

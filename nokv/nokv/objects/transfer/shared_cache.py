@@ -20,7 +20,8 @@ import aiohttp
 from xxhash import xxh3_64_intdigest
 
 from nokv.errors import (
-    ConfigError,
+    NokvError,
+    NoSpace,
     ObjectCorrupt,
     ObjectMissing,
     ObjectStoreUnavailable,
@@ -28,11 +29,12 @@ from nokv.errors import (
 )
 from nokv.objects.cache.disk import Check
 from nokv.objects.cache.passes import KEY_BYTES, KEY_S, Passes
-from nokv.objects.cache.shared_settings import SharedCounts, SharedSettings
+from nokv.objects.cache.shared_settings import AUTHORITY_ENV, SharedCounts, SharedSettings
 from nokv.objects.interface import Data, ObjectStore
 from nokv.objects.read_tickets import seal_range, shape_of
 from nokv.objects.s3.presigned_client import Answer, HttpClient
 from nokv.objects.transfer.read import Part
+from nokv.types.display import size
 from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 
@@ -47,6 +49,15 @@ POLL_S: Final = 0.01
 POLL_MAX_S: Final = 0.2
 """The pauses of a request whose object the cache is fetching for another one."""
 
+HINT: Final = "see the output of nokv cache serve"
+REFUSED: Final = "it refuses the pass, so its key is new or a clock is wrong"
+DECLINED: Final[dict[int, tuple[type[NokvError], str]]] = {
+    HTTPStatus.FORBIDDEN: (Unavailable, REFUSED),
+    HTTPStatus.NOT_FOUND: (ObjectMissing, "it cannot be read from the bucket"),
+    HTTPStatus.SEE_OTHER: (NoSpace, "its disk is full"),
+}
+"""The answers after which a read uses the bucket, and their meaning for a fill."""
+
 GetPass = Callable[[], Awaitable[tuple[str, int]]]
 
 
@@ -58,13 +69,15 @@ class SharedCaches:
         self._settings = settings
         self._copy = xxh3_64_intdigest(socket.gethostname().encode()) % settings.copies
         self._skipped_until_s: dict[str, float] = {}
+        timeout = aiohttp.ClientTimeout(connect=SILENT_S, sock_read=SILENT_S)
+        connect = partial(HttpClient, "https:", timeout=timeout, uses_proxy=False)
         try:
-            trusted = Path(settings.authority).read_bytes() if settings.authority else b""
-            timeout = aiohttp.ClientTimeout(connect=SILENT_S, sock_read=SILENT_S)
-            self._http = HttpClient("https:", trusted, timeout=timeout, uses_proxy=False)
+            self._http = connect(
+                Path(settings.authority).read_bytes() if settings.authority else b""
+            )
         except (OSError, ValueError) as error:
-            message = f"{settings.authority} cannot be the authority of the shared cache: {error}"
-            raise ConfigError(message) from None
+            self._http = connect()
+            self.failed(f"{settings.authority} cannot be its authority: {error}")
 
     async def close(self) -> None:
         """Close the connections."""
@@ -75,10 +88,12 @@ class SharedCaches:
         addresses = self._settings.addresses
         return sorted(addresses, key=lambda one: xxh3_64_intdigest(f"{one} {name}".encode()))
 
-    async def get(self, name: str, headers: dict[str, str], check: Check) -> Answer | None:
-        """Return the answer of the first cache that works."""
+    async def get(
+        self, name: str, headers: dict[str, str], check: Check, copy: int | None = None
+    ) -> Answer | None:
+        """Return the answer of the first cache that works, beginning with this machine's copy."""
         ranked, skipped = self._ranked(name), self._skipped_until_s
-        for address in ranked.pop(self._copy), *ranked:
+        for address in ranked.pop(self._copy if copy is None else copy), *ranked:
             if is_trial := address in skipped:
                 if time.monotonic() < skipped[address]:
                     continue
@@ -89,8 +104,7 @@ class SharedCaches:
                 break
             except OSError as error:
                 if is_trial or address not in skipped:
-                    self.failed(f"{address}: {str(error) or 'no answer in time'}")
-                skipped[address] = time.monotonic() + SKIP_S
+                    self._skip(address, error)
             else:
                 if is_trial:
                     skipped.pop(address, None)
@@ -99,14 +113,32 @@ class SharedCaches:
 
     async def fill(self, name: str, headers: dict[str, str]) -> None:
         """Let each cache that keeps a copy of an object fetch it."""
-        for address in self._ranked(name)[: self._settings.copies]:
+        for copy in range(self._settings.copies):
+            if (answer := await self.get(name, headers, len, copy) if headers else None) is None:
+                raise Unavailable(f"no shared cache works: {self.counts.error}", hint=HINT)
+            if answer.status != HTTPStatus.PARTIAL_CONTENT:
+                kind, reason = DECLINED[answer.status]
+                raise kind(f"a shared cache has not fetched {name}: {reason}", hint=HINT)
+
+    async def check_fit(self, n_bytes: int) -> None:
+        """Raise NoSpace if the caches that answer cannot keep equal shares of these bytes."""
+        sizes = []
+        for address in self._settings.addresses:
             try:
-                status = (await self._send(f"https://{address}/{name}", headers)).status
-            except OSError as error:
-                raise Unavailable(f"the shared cache {address} has failed: {error!r}") from None
-            if status != HTTPStatus.PARTIAL_CONTENT:
-                kind = ObjectMissing if status == HTTPStatus.NOT_FOUND else Unavailable
-                raise kind(f"the shared cache {address} answers {status} for {name}")
+                sizes.append(int(bytes((await self._send(f"https://{address}/size", {})).body)))
+            except (OSError, ValueError) as error:
+                self._skip(address, error)
+        if sizes and n_bytes > (room := min(sizes) * max(1, len(sizes) / self._settings.copies)):
+            message = (
+                f"the files need {size(n_bytes)}, but the shared caches keep {size(int(room))}"
+            )
+            raise NoSpace(message, hint="warm fewer files, or raise --size of nokv cache serve")
+
+    def _skip(self, address: str, error: Exception) -> None:
+        self._skipped_until_s[address] = time.monotonic() + SKIP_S
+        reason = "no answer in time" if "Timeout" in repr(error) else str(error)
+        hint = f"; check {AUTHORITY_ENV}" * ("CERTIFICATE_VERIFY_FAILED" in reason)
+        self.failed(f"{address}: {reason}{hint}")
 
     def failed(self, reason: str) -> None:
         """Count a failure, and log each new reason."""
@@ -141,7 +173,7 @@ class SharedCaches:
 def _checked(answer: Answer, check: Check) -> Answer:
     if answer.status == HTTPStatus.PARTIAL_CONTENT:
         check(answer.body)
-    elif answer.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.SEE_OTHER):
+    elif answer.status not in DECLINED:
         raise ConnectionError(f"status {answer.status}")
     return answer
 
@@ -172,7 +204,7 @@ class SharedReads:
         if answer is None or answer.status != HTTPStatus.PARTIAL_CONTENT:
             if answer is not None and answer.status == HTTPStatus.FORBIDDEN:
                 self._due_s = min(self._due_s, time.monotonic() + KEY_S)
-                self._caches.failed("it refuses the pass; check the clocks, if its key is not new")
+                self._caches.failed(REFUSED)
             counts.bypassed += 1
             return None
         if answer.headers.get("x-cache") == "HIT":
@@ -184,9 +216,8 @@ class SharedReads:
 
     async def fill(self, name: str, part: Part) -> None:
         """Let the caches fetch the object of a part, even if they are full."""
-        if not (headers := await self._headers(part._replace(offset=part.runs[0][0], length=1))):
-            raise Unavailable(f"the shared cache cannot be used: {self._caches.counts.error}")
-        await self._caches.fill(name, headers | {"x-admit": "1"})
+        headers = await self._headers(part._replace(offset=part.runs[0][0], length=1))
+        await self._caches.fill(name, headers and headers | {"x-admit": "1"})
 
     async def _headers(self, part: Part) -> dict[str, str]:
         """Return those of a request; empty without a pass."""
