@@ -126,7 +126,7 @@ test-more: venv
 	@$(BIN)/python -m pytest $(PARALLEL) --target test-more --times --durations 10
 
 # CI uses this seed. Raise it with each issue, and fix what it finds.
-SEED ?= 3
+SEED ?= 4
 # The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
 MINUTES ?= 45
 SPENT ?= 0
