@@ -62,3 +62,19 @@ def test_an_ordinary_user_can_create_a_file_at_once(shell, namespace):
     """)
         == []
     )
+
+
+def test_a_patch_leaves_the_owners_ignored_files_alone(shell):
+    assert shell("""
+        git init -q; commit .gitignore .env; echo mine > .env
+        nokv run --upload --name patched -- sh -c 'echo agent > .env; echo agent > new'
+        nokv run --diff patched --patch | git apply; cat .env new
+    """) == ["mine", "agent"]
+
+
+def test_a_python_that_the_sandbox_hides_is_named(shell, tmp_path):
+    words = shell("""
+        git init -q; mkdir -p .venv/bin ../uv/bin; cp /bin/true ../uv/bin/python
+        ln -s $PWD/../uv/bin/python .venv/bin; nokv run --upload --sandbox -- true 2>&1
+    """)
+    assert words[words.index("--read") + 1].startswith(f"{tmp_path}/uv")

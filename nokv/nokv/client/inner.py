@@ -21,9 +21,9 @@ handle:
 # mypy: implicit-reexport
 
 # Reads and commands.
+from nokv.client.versions.merging.ignored_files import by_folder
 from nokv.client.versions.review.order import merge_warnings
 from nokv.client.versions.trees import is_in_repository
-from nokv.client.versions.merging.ignored_files import by_folder
 from nokv.client.versions.merging.merger import base_tree
 from nokv.client.cluster.calls import ask, change, query, query_version
 from nokv.client.cluster.shard_routing import on_shard

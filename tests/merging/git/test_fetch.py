@@ -139,3 +139,22 @@ def test_a_damaged_copy_adds_nothing(project, theirs, error):
     with pytest.raises(error):
         project.fs.runs.fetch(name)
     assert project.ours("find .git") == before
+
+
+@pytest.mark.more
+def test_the_owners_private_work_stays_out_of_the_branch(project):
+    base = "git update-index --assume-unchanged b; echo mine | tee a b note; ln -s a link"
+    theirs = (
+        "git stash -uq; git stash pop -q; echo mine2 > b; git rm -q --cached c; echo c > .gitignore"
+    )
+    found = fetch(project, begin(project, theirs, base))
+    changes = project.ours(f"git diff --no-renames --name-status HEAD {found.ref}").split()
+    assert (changes, len(found.warnings)) == (["A", ".gitignore", "D", "c"], 1)
+
+
+@pytest.mark.more
+def test_the_commits_of_a_submodule_arrive(project):
+    base = "git -c protocol.file.allow=always submodule -q add $PWD in/lib; git commit -qm lib"
+    found = fetch(project, begin(project, "(cd in/lib; commit a agent); git commit -qam up", base))
+    script = f"git merge -q {found.ref}; git submodule -q update --no-fetch; cat in/lib/a"
+    assert project.ours(script) == "agent"

@@ -298,6 +298,11 @@ async def _sandbox(
     assert isinstance(program, Confined)
     files = run_sandbox.find_files(fs.core, options, place.directory, place.shown(below))
     files.need_program(options.command[0], place.start(below))
+    for python in ".venv/bin/python", "venv/bin/python":  # uv and pyenv keep theirs in the home
+        try:
+            files.need_program(python, str(place.shown(below)))
+        except UsageError as error:
+            output.warn(error.message, error.hint)
     return program.confining(files, await run_sandbox.find_destinations(fs.core, options))
 
 

@@ -101,7 +101,8 @@ async def fetch_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
         warnings = [*map(output.shown, found.warnings)]
         output.line({**fields, "commits": commits, "kept": found.kept, "warnings": warnings})
         return 0
-    print(f"fetched {found.ref}{'' if found.commits else ': your HEAD has all of it'}")
+    has_more = found.commits or found.kept or found.warnings
+    print(f"fetched {found.ref}{'' if has_more else ': your HEAD has all of it'}")
     for line in merge.commit_lines(found.commits, found.kept, found.next_steps):
         print(line)
     sys.stdout.flush()
@@ -284,7 +285,7 @@ async def show_changes(
         totals.add(change)
         count += 1
         rows += [change] * (count <= ORDERED_MAX or change.before is not None)
-    # A fetch, which is all that a checkout can get, leaves its ignored files alone.
+    # The fetch and the patch of a checkout leave its ignored files alone.
     arriving = [one._replace(before=None) for one in rows] if run.checkout else rows
     warnings = await merge_warnings(fs, arriving, run.snapshot) if rows and warns else ()
     if rows:

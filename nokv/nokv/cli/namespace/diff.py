@@ -131,7 +131,16 @@ def _below(top: str, change: Difference) -> Difference:
 
 async def print_patch_of_run(fs: AsyncClient, run: Run) -> None:
     """Print the changes in a private copy as a patch, with the sources first."""
+    from nokv.client.inner import by_folder, in_review_order, merge_warnings
+
     changes = [change async for change in fs.runs.diff(run.name)]
+    if run.checkout:  # nothing could bring the owner's .env back
+        sources, ignored, git = await in_review_order(fs, changes, run.snapshot, run.copy)
+        changes = [one for some in (sources, *git.values()) for one in some]
+        if names := by_folder(one.path for one in ignored):
+            output.note(f"not in the patch, because they are ignored: {output.shown(names)}")
+    for text in await merge_warnings(fs, changes, run.snapshot):
+        output.warn(f"in the patch, {output.shown(text)}")
     await _print_patch(fs, changes, run.snapshot, run.copy, run.path)
 
 

@@ -53,10 +53,9 @@ class Branch:
 
     def _with_uncommitted(self, changed: set[bytes]) -> bytes:
         base, history = self._sides.base, self._history
-        # A file may have been committed, and then have got its first contents back.
         committed = history.changes(resolve(base.refs), self._head)
         head, old = history.commit(self._head), history.commit(self.old)
-        tree = self._files.tree(head[1].tree if head else b"", changed.union(committed))
+        tree = self._files.tree(head[1].tree if head else b"", changed, {*committed})
         if head and head[1].tree == tree:
             return self._head
         parents = [self._head] * bool(head)

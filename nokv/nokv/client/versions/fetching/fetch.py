@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import tempfile
 from collections.abc import AsyncIterable, Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -10,7 +11,7 @@ from typing import Final
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.paths import encode_name
+from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.branch import Branch
 from nokv.client.versions.fetching.local_folder import LocalFolder, Vanished
@@ -31,6 +32,7 @@ from nokv.types.values import At
 TRIES: Final = 4
 """Attempts to read a local repository while git repacks it."""
 
+_Original = StoredFolder | LocalFolder
 _Files = Iterable[tuple[bytes, bytes | Path]]
 
 
@@ -82,21 +84,49 @@ class Fetch:
         raise SourceChanged(message, str(checkout), hint="fetch again when git has finished")
 
     def _fetch(
+        self, base: StoredFolder, copy: StoredFolder, original: _Original, changed: set[bytes]
+    ) -> Fetched:
+        """Fetch the repository, and its submodules that have new objects."""
+        tops = base, copy, original
+        found = self._fetch_one(tops, b"", b".git", changed)
+        warnings, behind = [*found.warnings], set[bytes]()
+        stores = [one for one in _below(b".git/modules", changed) if b"/objects/" in one]
+        for name in sorted(
+            {one.partition(b"/objects/")[0].removesuffix(b"/lfs") for one in stores}
+        ):
+            if work := _working_folder(original, git := b".git/modules/" + name):
+                with suppress(NotSupported, ValueError):
+                    inner = self._fetch_one(tops, work, git, changed)
+                    texts = f"it has got {inner.ref} too; push that first", *inner.warnings
+                    warnings += (f"submodule {decode_name(work)}: {text}" for text in texts)
+                    continue
+            behind.add(name)
+        warnings += naming("the commits of submodules remain in the copy", behind)
+        worktrees = {one.partition(b"/")[0] for one in _below(b".git/worktrees", changed)}
+        warnings += naming(
+            "the uncommitted files of further worktrees remain in the copy", worktrees
+        )
+        return found._replace(warnings=tuple(warnings))
+
+    def _fetch_one(
         self,
-        base: StoredFolder,
-        copy: StoredFolder,
-        original: StoredFolder | LocalFolder,
+        tops: tuple[StoredFolder, StoredFolder, _Original],
+        work: bytes,
+        path: bytes,
         changed: set[bytes],
     ) -> Fetched:
-        git = original.below(b".git")
-        sides = Sides(Checkout(base.below(b".git")), Checkout(copy.below(b".git")), Checkout(git))
+        """Fetch the repository at `path`, whose working files are at `work`."""
+        base, copy, original = tops
+        git = original.below(path)
+        sides = Sides(Checkout(base.below(path)), Checkout(copy.below(path)), Checkout(git))
         for label, one in ("the original", sides.target), ("it", sides.source):
             if not one.is_repository:
                 raise self._refusal(f"{label} has no git repository in a directory .git")
         if reason := sides.unsupported(is_trusted=False):
             raise self._refusal(reason)
-        branch = Branch(self._name, (base, copy, original), sides, changed)
-        found, own = branch.report(), [one[5:] for one in changed if one.startswith(b".git/")]
+        trees = (base.below(work), copy.below(work), original.below(work)) if work else tops
+        branch = Branch(self._name, trees, sides, _below(work, changed) if work else changed)
+        found, own = branch.report(), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))
@@ -104,10 +134,7 @@ class Fetch:
                 _write_locally(branch, files, git.top)
             else:
                 self._write(branch, files, git)
-        stores = (one.removeprefix(b"modules/") for one in own if one.startswith(b"modules/"))
-        modules = {one.partition(b"/objects/")[0] for one in stores if b"/objects/" in one}
-        behind = naming("the commits of submodules remain in the copy", modules)
-        return found._replace(warnings=(*found.warnings, *behind))
+        return found
 
     def _write(self, branch: Branch, files: _Files, git: StoredFolder) -> None:
         """Write the objects before the refs, and keep the previous tip before it is replaced."""
@@ -119,6 +146,19 @@ class Fetch:
             wait(writer.add(name, value + b"\n"))
         if branch.tip != branch.old:
             wait(writer.replace(branch.ref, branch.tip + b"\n", nodes.get(branch.ref)))
+
+
+def _below(folder: bytes, paths: set[bytes]) -> set[bytes]:
+    return {one[len(folder) + 1 :] for one in paths if one.startswith(folder + b"/")}
+
+
+def _working_folder(original: _Original, git: bytes) -> bytes:
+    """Return where the original has checked a submodule out; empty if it has not."""
+    with suppress(KeyError):
+        named = Checkout(original.below(git)).config.get((b"core",), b"worktree")
+        if original.find([path := posixpath.normpath(posixpath.join(git, named))]):
+            return path
+    return b""
 
 
 def _write_locally(branch: Branch, files: _Files, git: Path) -> None:

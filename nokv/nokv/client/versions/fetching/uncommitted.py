@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from dulwich.objects import S_ISGITLINK, ObjectID, Tree
@@ -20,6 +20,9 @@ from nokv.types.merges import Node
 
 _FILTERS: Final = (b"filter", b"working-tree-encoding", b"ident")
 _SKIP_WORKTREE: Final = 0x40
+_ASSUME_UNCHANGED: Final = 0x80
+_GIT_BITS: Final = 0o170100
+"""Of a mode: the type, and whether it is a program."""
 _TOGETHER: Final = 64
 _SMALL_BYTES: Final = 256 * 1024
 
@@ -51,6 +54,11 @@ class Uncommitted:
         flags = ((one[0], one[3][2:]) for one in sides.source.whole_index)
         self._skipped = {path for path, more in flags if more and more[0] & _SKIP_WORKTREE}
         """Git disregards their working files, as in a sparse checkout."""
+        entries = sides.base.whole_index | sides.source.whole_index
+        self._assumed = {one[0] for one in entries if one[3][0] & _ASSUME_UNCHANGED}
+        dropped = (one for one in tracked[0] - tracked[1] if tracked[1].isdisjoint(prefixes(one)))
+        self._untracked = {*filter(self._rules[1].ignores, dropped)}
+        """As after `git rm --cached`. Git would not add them again."""
         self._ours, self._theirs = (
             files.union(*map(prefixes, files)) for files in (tracked[0] | tracked[2], tracked[1])
         )
@@ -61,16 +69,27 @@ class Uncommitted:
         """Return whether the original ignores a path, or did so when the copy began."""
         return path not in self._ours and any(one.ignores(path) for one in self._rules[::2])
 
-    def tree(self, committed: bytes, changed: Iterable[bytes]) -> bytes:
-        """Return the id of a committed tree with the working files at and below `changed`."""
+    def tree(self, committed: bytes, changed: set[bytes], in_commits: set[bytes]) -> bytes:
+        """Return the id of a committed tree with the working files at and below `changed`.
+
+        A file that was only rewritten may hold the owner's uncommitted work, so it is left out.
+        But one `in_commits` of the copy may have got its first contents back.
+        """
         self._directories = {b"": self._entries(committed)}
-        tops = sorted(changed)
+        tops = sorted(changed | in_commits)
         paths = sorted({*self._files(self._base, tops), *self._files(self._copy, tops)})
         nodes = self._copy.find(paths)
         for first in range(0, len(paths), _TOGETHER):
             self._copy.read_many(some := paths[first : first + _TOGETHER], _SMALL_BYTES)
             for path in some:
-                self._stage(path, nodes.get(path))
+                if path not in in_commits and self._is_unchanged(path):
+                    continue
+                if path in self._assumed:
+                    self.left_out["git assumes that they are unchanged"].add(path)
+                else:
+                    self._stage(path, nodes.get(path))
+        for path in self._untracked:
+            self._stage(path, None)
         for prefix in sorted(self._directories, reverse=True)[:-1]:  # each before its parent
             above, slash, name = prefix[:-1].rpartition(b"/")
             entries, parent = self._directories[prefix], self._directories[above + slash]
@@ -80,6 +99,16 @@ class Uncommitted:
             if entries:
                 parent[name] = stat.S_IFDIR, self._store(entries)
         return self._store(self._directories[b""])
+
+    def _is_unchanged(self, path: bytes) -> bool:
+        trees = self._base, self._copy
+        old, new = (one.find([path]).get(path) for one in trees)
+        if not (old and new) or old.size != new.size or (old.mode ^ new.mode) & _GIT_BITS:
+            return False
+        if stat.S_ISLNK(new.mode):
+            return self._base.read_link(path) == self._copy.read_link(path)
+        is_readable = is_file(new) and new.size <= OBJECT_BYTES_MAX
+        return is_readable and len({one.read(path, OBJECT_BYTES_MAX) for one in trees}) == 1
 
     def _files(self, tree: StoredFolder, level: list[bytes]) -> Iterator[bytes]:
         """Yield the paths at and below these ones that are no directories, and that count."""
