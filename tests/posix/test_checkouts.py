@@ -67,8 +67,8 @@ def test_an_ordinary_user_can_create_a_file_at_once(shell, namespace):
 def test_a_patch_leaves_the_owners_ignored_files_alone(shell):
     assert shell("""
         git init -q; commit .gitignore .env; echo mine > .env
-        nokv run --upload --name patched -- sh -c 'echo agent > .env; echo agent > new'
-        nokv run --diff patched --patch | git apply; cat .env new
+        nokv run --upload --name p -- sh -c 'echo agent > .env; echo agent > new'
+        nokv run --diff p --patch | git apply; nokv run --discard p; cat .env new
     """) == ["mine", "agent"]
 
 

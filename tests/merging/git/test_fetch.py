@@ -157,4 +157,4 @@ def test_the_commits_of_a_submodule_arrive(project):
     base = "git -c protocol.file.allow=always submodule -q add $PWD in/lib; git commit -qm lib"
     found = fetch(project, begin(project, "(cd in/lib; commit a agent); git commit -qam up", base))
     script = f"git merge -q {found.ref}; git submodule -q update --no-fetch; cat in/lib/a"
-    assert project.ours(script) == "agent"
+    assert (project.ours(script), len(found.warnings)) == ("agent", 1)

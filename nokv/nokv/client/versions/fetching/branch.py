@@ -82,8 +82,8 @@ class Branch:
             or (self._history.commit(value) or (b"",))[0] != value  # or it is a tag
         }
 
-    def report(self) -> Fetched:
-        """Describe the branch."""
+    def report(self, submodules: set[bytes]) -> Fetched:
+        """Describe the branch. `submodules` are the folders that were fetched by themselves."""
         target = self._sides.target
         ref, *kept = (one.removeprefix(b"refs/remotes/").decode() for one in (self.ref, *self.kept))
         commits = self._history.beyond([self.tip], [resolve(target.refs)])
@@ -107,11 +107,11 @@ class Branch:
             self.tip != self._head,
             tuple(shown_commit(*one) for one in islice(commits.items(), COMMITS_MAX)),
             tuple(kept),
-            tuple(self._warnings(commits)),
+            tuple(self._warnings(commits, submodules)),
             steps * bool(commits),
         )
 
-    def _warnings(self, commits: dict[bytes, Commit]) -> Iterator[str]:
+    def _warnings(self, commits: dict[bytes, Commit], submodules: set[bytes]) -> Iterator[str]:
         added: set[bytes] = set()
         for name, one in commits.items():
             changes = self._history.changes(next(iter(one.parents), b""), name)
@@ -119,6 +119,6 @@ class Branch:
         text = "the commits add paths that you ignore, and git merge would overwrite yours"
         yield from naming(text, [*filter(self._files.is_ignored, added)])
         for reason, paths in self._files.left_out.items():
-            yield from naming(f"changes remain in the copy, because {reason}", paths)
+            yield from naming(f"changes remain in the copy, because {reason}", paths - submodules)
         if self._sides.source.unfinished:
             yield "the copy is within a merge or rebase, so files may have conflict markers"

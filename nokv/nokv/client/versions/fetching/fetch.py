@@ -88,17 +88,17 @@ class Fetch:
     ) -> Fetched:
         """Fetch the repository, and its submodules that have new objects."""
         tops = base, copy, original
-        found = self._fetch_one(tops, b"", b".git", changed)
-        warnings, behind = [*found.warnings], set[bytes]()
+        warnings, behind, fetched = list[str](), set[bytes](), set[bytes]()
         stores = [one for one in _below(b".git/modules", changed) if b"/objects/" in one]
         for name in sorted(
             {one.partition(b"/objects/")[0].removesuffix(b"/lfs") for one in stores}
         ):
             if work := _working_folder(original, git := b".git/modules/" + name):
                 with suppress(NotSupported, ValueError):
-                    inner = self._fetch_one(tops, work, git, changed)
+                    inner = self._fetch_one(tops, work, git, changed, set())
                     texts = f"it has got {inner.ref} too; push that first", *inner.warnings
                     warnings += (f"submodule {decode_name(work)}: {text}" for text in texts)
+                    fetched.add(work + b"/")
                     continue
             behind.add(name)
         warnings += naming("the commits of submodules remain in the copy", behind)
@@ -106,7 +106,8 @@ class Fetch:
         warnings += naming(
             "the uncommitted files of further worktrees remain in the copy", worktrees
         )
-        return found._replace(warnings=tuple(warnings))
+        found = self._fetch_one(tops, b"", b".git", changed, fetched)
+        return found._replace(warnings=(*found.warnings, *warnings))
 
     def _fetch_one(
         self,
@@ -114,6 +115,7 @@ class Fetch:
         work: bytes,
         path: bytes,
         changed: set[bytes],
+        submodules: set[bytes],
     ) -> Fetched:
         """Fetch the repository at `path`, whose working files are at `work`."""
         base, copy, original = tops
@@ -126,7 +128,7 @@ class Fetch:
             raise self._refusal(reason)
         trees = (base.below(work), copy.below(work), original.below(work)) if work else tops
         branch = Branch(self._name, trees, sides, _below(work, changed) if work else changed)
-        found, own = branch.report(), _below(path, changed)
+        found, own = branch.report(submodules), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))
