@@ -95,7 +95,7 @@ class HttpClient:
         url: any URL of the server.
         authorities: further certificates to trust, as PEM.
         reuse: whether a connection serves several requests.
-        timeout: None: only for the start of a connection.
+        connect_s: the limit for the start of a connection.
         uses_proxy: whether the variables for proxies apply.
     """
 
@@ -107,10 +107,10 @@ class HttpClient:
         authorities: bytes = b"",
         *,
         reuse: bool = True,
-        timeout: aiohttp.ClientTimeout | None = None,
+        connect_s: float = CONNECT_TIMEOUT_S,
         uses_proxy: bool = True,
     ) -> None:
-        self._timeout = timeout or aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S)
+        self._timeout = aiohttp.ClientTimeout(connect=connect_s)
         self._reuse = reuse
         self._tls = tls_context(authorities) if url.startswith("https:") else None
         self._proxy_for = lru_cache(proxy_for if uses_proxy else lambda _: "")

@@ -10,15 +10,16 @@ import logging
 import os
 import socket
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import aiohttp
 from xxhash import xxh3_64_intdigest
 
+from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     NokvError,
     NoSpace,
@@ -40,9 +41,13 @@ from nokv.types.values import StoredObject
 
 log = logging.getLogger("nokv.client")
 
-SILENT_S: Final = 3.0
+LATE_S: Final = 1.0
+"""After each such wait for an answer, the client probes the cache, which may only be busy."""
+SILENT_S: Final = 2.0
 SLOW_S: Final = 60.0
-"""A cache has failed if it sends nothing for SILENT_S, or needs SLOW_S for one answer."""
+"""A cache has failed if it answers nothing during a probe of SILENT_S, or a read takes SLOW_S."""
+PROBE_STEPS: Final = 40
+"""A probe waits in steps, so that time in which the client itself is busy hardly counts."""
 SKIP_S: Final = 30.0
 """How long a failed cache is skipped. Then one request tries it."""
 POLL_S: Final = 0.01
@@ -69,8 +74,9 @@ class SharedCaches:
         self._settings = settings
         self._copy = xxh3_64_intdigest(socket.gethostname().encode()) % settings.copies
         self._skipped_until_s: dict[str, float] = {}
-        timeout = aiohttp.ClientTimeout(connect=SILENT_S, sock_read=SILENT_S)
-        connect = partial(HttpClient, "https:", timeout=timeout, uses_proxy=False)
+        self._answers = Counter[str]()
+        self._probes: dict[str, asyncio.Task[bool]] = {}
+        connect = partial(HttpClient, "https:", connect_s=SLOW_S, uses_proxy=False)
         try:
             self._http = connect(
                 Path(settings.authority).read_bytes() if settings.authority else b""
@@ -81,6 +87,7 @@ class SharedCaches:
 
     async def close(self) -> None:
         """Close the connections."""
+        await _cancel(*self._probes.values())
         await self._http.close()
 
     def _ranked(self, name: str) -> list[str]:
@@ -99,7 +106,7 @@ class SharedCaches:
                     continue
                 skipped[address] = time.monotonic() + SKIP_S
             try:
-                answer = await self._get_intact(f"https://{address}/{name}", headers, check)
+                answer = await self._get_intact(address, name, headers, check)
             except ObjectCorrupt:  # the bucket's object may be damaged too
                 break
             except OSError as error:
@@ -125,7 +132,7 @@ class SharedCaches:
         sizes = []
         for address in self._settings.addresses:
             try:
-                sizes.append(int(bytes((await self._send(f"https://{address}/size", {})).body)))
+                sizes.append(int(bytes((await self._send(address, "size", {})).body)))
             except (OSError, ValueError) as error:
                 self._skip(address, error)
         if sizes and n_bytes > (room := min(sizes) * max(1, len(sizes) / self._settings.copies)):
@@ -136,7 +143,7 @@ class SharedCaches:
 
     def _skip(self, address: str, error: Exception) -> None:
         self._skipped_until_s[address] = time.monotonic() + SKIP_S
-        reason = "no answer in time" if "Timeout" in repr(error) else str(error)
+        reason = str(error) or "no answer in time"
         hint = f"; check {AUTHORITY_ENV}" * ("CERTIFICATE_VERIFY_FAILED" in reason)
         self.failed(f"{address}: {reason}{hint}")
 
@@ -147,34 +154,68 @@ class SharedCaches:
         self.counts.failures += 1
         self.counts.error = reason
 
-    async def _get_intact(self, url: str, headers: dict[str, str], check: Check) -> Answer:
+    async def _get_intact(
+        self, address: str, name: str, headers: dict[str, str], check: Check
+    ) -> Answer:
         """Let the cache fetch the object again if its bytes are wrong or cut off."""
-        begun_s = time.monotonic()
         try:
-            return _checked(await self._send(url, headers), check)
-        except (ObjectCorrupt, ConnectionError) as error:
-            if isinstance(error, ConnectionError) and time.monotonic() > begun_s + SILENT_S / 2:
-                raise
-            answer = _checked(await self._send(url, headers | {"x-refill": "1"}), check)
+            return _checked(await self._send(address, name, headers), check)
+        except (ObjectCorrupt, ConnectionError):
+            answer = _checked(await self._send(address, name, headers | {"x-refill": "1"}), check)
         self.counts.refills += 1
         return answer
 
-    async def _send(self, url: str, headers: dict[str, str]) -> Answer:
+    async def _send(self, address: str, name: str, headers: dict[str, str]) -> Answer:
+        """Wait for an answer while the cache is alive. Raises OSError."""
+        request = asyncio.create_task(self._request(address, name, headers))
+        try:
+            while not (await asyncio.wait([request], timeout=LATE_S))[0]:
+                if (probe := self._probes.get(address)) is None or probe.done():
+                    probe = self._probes[address] = asyncio.create_task(self._is_alive(address))
+                await asyncio.wait([request, probe], return_when=asyncio.FIRST_COMPLETED)
+                if not request.done() and (probe.cancelled() or not probe.result()):
+                    raise TimeoutError
+            return request.result()
+        finally:
+            await _cancel(request)
+
+    async def _is_alive(self, address: str) -> bool:
+        before, request = (
+            self._answers[address],
+            asyncio.create_task(self._request(address, "size", {})),
+        )
+        try:
+            for _ in range(PROBE_STEPS):
+                if (await asyncio.wait([request], timeout=SILENT_S / PROBE_STEPS))[0]:
+                    break
+            return self._answers[address] > before
+        finally:
+            await _cancel(request)
+
+    async def _request(self, address: str, name: str, headers: dict[str, str]) -> Answer:
         pause_s = POLL_S
         async with asyncio.timeout(SLOW_S):
             while True:
-                answer = await self._http.send("GET", url, headers)
+                answer = await self._http.send("GET", f"https://{address}/{name}", headers)
+                self._answers[address] += 1
                 if answer.status != HTTPStatus.TOO_EARLY:
                     return answer
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, POLL_MAX_S)
 
 
+async def _cancel(*tasks: asyncio.Task[object]) -> None:
+    for task in tasks:
+        task.add_done_callback(retrieve_error)
+    if running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running)
+
+
 def _checked(answer: Answer, check: Check) -> Answer:
     if answer.status == HTTPStatus.PARTIAL_CONTENT:
         check(answer.body)
     elif answer.status not in DECLINED:
-        raise ConnectionError(f"status {answer.status}")
+        raise OSError(f"status {answer.status}")
     return answer
 
 
