@@ -330,10 +330,10 @@ def test_a_relative_path_never_leads_to_the_successor_of_a_renamed_directory(mou
         mkdir -p $M{top}/exp/ckpt; cd $M{top}/exp/{below}; echo old > f
         (cd /; {nokv} mv {top}/exp {top}/archived)
         (cd /; echo new | {nokv} put --parents - {top}/exp/{below}/f)
-        {nokv} rm f 2>/dev/null || echo $?
+        {nokv} mv f g
         cd /
-        {nokv} cat {top}/exp/{below}/f {top}/archived/{below}/f"""
-    assert mount.shell(script).split() == ["2", "new", "old"]
+        {nokv} cat {top}/exp/{below}/f {top}/archived/{below}/g"""
+    assert mount.shell(script).split() == ["new", "old"]
 
 
 @pytest.mark.mount
