@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+JOBS = ROOT / "tests/jobs/training"
 
 
 def code(text):
@@ -14,12 +15,16 @@ def code(text):
 
 
 @pytest.mark.parametrize(
-    ("guide", "job"),
-    [("training", "loops"), ("lightning", "lightning"), ("transformers", "trainer")],
+    ("guide", "jobs"),
+    [
+        ("training", "test_loops orbax_job"),
+        ("lightning", "test_lightning"),
+        ("transformers", "test_trainer"),
+    ],
 )
-def test_each_recipe_is_an_excerpt(guide, job):
+def test_each_recipe_is_an_excerpt(guide, jobs):
     text = re.sub(r"(?s)```.*?```", "", (ROOT / f"docs/guides/{guide}.md").read_text())
-    program = code((ROOT / f"tests/jobs/training/test_{job}.py").read_text())
+    program = code("".join((JOBS / f"{one}.py").read_text() for one in jobs.split()))
     recipes = re.findall(r"\n\n((?: {4}.*\n+)+)", text)
     assert recipes
     for recipe in recipes:
