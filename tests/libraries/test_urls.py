@@ -110,7 +110,7 @@ def test_datasets_keeps_the_rows_of_two_snapshots_apart(top, tmp_path, monkeypat
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)  # it would refuse each URL
     with connect_sync() as fs:
         for version in 1, 2:
-            fs.publish(top, {"a.jsonl": b'{"version": %d}' % version})
+            fs.publish(top, {"a.jsonl": b'{"version": %d}' % version}, "replace")
             fs.snapshots.create(top, name := f"{top[1:]}-{version}")
             url = f"nokv:///.nokv/snapshots/{name}/a.jsonl"
             rows = datasets.load_dataset("json", data_files=url, cache_dir=tmp_path)["train"]
