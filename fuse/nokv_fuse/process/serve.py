@@ -94,6 +94,7 @@ async def run(
             how = with_defaults(how, await fs.core.read_volume())
             await use_default(fs.core, default_cache)
             await fs.core.object_store()  # or programs would lose what they overwrite
+            await fs.core.storage.shared_caches()  # or the first read would load their client
             if how.snapshot:
                 top = await find_in_snapshot(fs, how.snapshot, how.subdir)
             else:
