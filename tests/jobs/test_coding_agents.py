@@ -116,8 +116,8 @@ def test_agents_give_what_worktrees_give(tmp_path):
         heads = [owner(f"{RUN} --resume {one} -- git rev-parse HEAD").strip() for one in TASKS[:2]]
 
         with console(address) as visit:
-            page = visit("/review?copy=floats")
-            assert page.index("calc/total.py") < page.index(".pytest_cache")
+            page, whole = (visit(f"/review?copy=floats{one}") for one in ("", "&with_ignored=1"))
+            assert whole.index("calc/total.py") < whole.index(".pytest_cache")
             assert ".git/hooks/pre-commit" in page
             visit(html.unescape(re.search(r'action="(/review/merge[^"]*)"', page)[1]), b"")
         owner(f"{RUN} --merge parser")
