@@ -67,12 +67,13 @@ def test_watchers_notice_a_merge_which_remains_the_only_change(work: Namespace) 
     work.shell(f"""
         mkdir -p $M/repo/src; cd $M/repo; echo old | tee src/a src/b src/same
         {COMMAND} clone . ../copy; cd ../copy/src; sed -i s/old/new/ a; echo 1 | tee b c; sync .""")
-    events = watched(work, "merge /work/copy /work/repo")
+    root = "/work"  # The folder of the namespace that is mounted at $M.
+    events = watched(work, f"merge {root}/copy {root}/repo")
     assert events == {"src:", "src:a", "src:b", "src:c", "src/a:"}
-    name = re.findall(r"merge\+\d+", work.shell(f"{COMMAND} snapshot list /work/repo"))
+    name = re.findall(r"merge\+\d+", work.shell(f"{COMMAND} snapshot list {root}/repo"))
     newest = max(name, key=lambda one: int(one[6:]))
     assert "src" not in work.shell(f"{COMMAND} diff {newest}")
-    assert {"src:", "src:b", "src/a:"} <= watched(work, f"merge --undo {newest[6:]} /work/repo")
+    assert {"src:", "src:b", "src/a:"} <= watched(work, f"merge --undo {newest[6:]} {root}/repo")
 
 
 def test_watchers_notice_an_accept_and_rollbacks(repo: Namespace) -> None:
