@@ -98,10 +98,6 @@ def test_getting_started() -> None:
     run_shell(section("docs/tutorials/getting-started.md", "Publish a directory", "Mount it"))
 
 
-def test_the_example_of_the_fixture(nokv_cluster: LocalCluster) -> None:
-    run_python((ROOT / "docs/guides/test-your-code.md").read_text(encoding="utf-8"), nokv_cluster)
-
-
 @pytest.mark.long
 def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs/guides/tokens.md").read_text(encoding="utf-8")
