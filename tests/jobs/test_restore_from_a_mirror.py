@@ -1,6 +1,6 @@
 """A directory is removed by mistake, and then the nodes and their S3 server are lost.
 
-The commands are those of replica.md and point-in-time.md. The writers' record is the judge.
+The commands are those of protect.md and restore.md. The writers' record is the judge.
 """
 
 import os

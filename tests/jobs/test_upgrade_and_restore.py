@@ -1,6 +1,6 @@
 """An operator upgrades the latest release, and loses all nodes before or after that.
 
-The commands are those of upgrade.md and continuous-backup.md. `diff -r` judges the result.
+The commands are those of upgrade.md and restore.md. `diff -r` judges the result.
 """
 
 import email
