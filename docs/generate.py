@@ -107,8 +107,10 @@ def _usage(command: str, parser: argparse.ArgumentParser) -> str:
     actions = [one for one in actions if not isinstance(one, argparse._SubParsersAction)]  # noqa: SLF001
     below = next(_subparsers(parser), {})
     text = "" if below and not actions else _arguments(command, parser, actions)
-    for name, one in below.items():
-        text += f"\n### {command} {name}\n\n{one_line(one.description)}\n"
+    for one in dict.fromkeys(below.values()):
+        name, *aliases = (name for name in below if below[name] is one)
+        also = "".join(f" `{command} {alias}` does the same." for alias in aliases)
+        text += f"\n### {command} {name}\n\n{one_line(one.description)}{also}\n"
         text += _usage(f"{command} {name}", one)
     return text
 

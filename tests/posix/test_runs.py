@@ -46,7 +46,7 @@ def test_a_copy_is_accepted(repo: Namespace) -> None:
     script = "echo new > src/a; rm $M/repo/b; mkdir $M/beside; cat $M/repo/src/a; exit 7"
     done = repo.run("sh", "-c", f"cd $M/repo; {RUN} -- sh -c '{script}'")
     assert (done.returncode, done.stdout) == (7, "new\n"), done.stderr
-    assert "--accept 1" in done.stderr
+    assert ("--merge 1" in done.stderr, "--accept" in done.stderr) == (True, False)
     shown = repo.shell("cat $M/repo/src/a $M/repo/b; ls $M; rmdir $M/beside")
     assert shown == "old\nb\nbeside\nrepo\n"
     repo.shell(f"cd $M/repo; {RUN} --accept 1; cd .; [ $(cat src/a) = new ]; [ ! -e b ]")

@@ -37,7 +37,7 @@ def location_of(store: Location) -> str:
 
 
 def check_moment(source: str, until_ns: int) -> None:
-    """Raise UsageError for a moment in the future, or of an ordinary backup."""
+    """Raise UsageError for a moment in the future, or of a named backup."""
     if until_ns != NEWEST and until_ns > time.time_ns() + CLOCKS_APART_NS:
         raise UsageError(f"{moment_text(until_ns)} is in the future", hint="check its day and zone")
     if until_ns != NEWEST and not is_stream(source):

@@ -170,7 +170,7 @@ def _has_identity(config: NodeConfig) -> bool:
 
 def _other_token(config: NodeConfig) -> DataDirectoryError:
     message = f"{TOKEN_ENV} is not the admin secret of the cluster in {config.data_dir}"
-    hint = "nokv token cluster prints the secret, and only nokv token rotate changes it"
+    hint = "nokv token admin prints the secret, and only nokv token rotate changes it"
     return DataDirectoryError(message, hint=hint)
 
 
@@ -275,7 +275,7 @@ class _Attempt:
 
     def _wrong_token(self) -> ConfigError:
         message = f"{TOKEN_ENV} is not the admin secret of cluster {self._wanted.cluster}"
-        return ConfigError(message, hint="print it on another node: nokv token cluster")
+        return ConfigError(message, hint="print it on another node: nokv token admin")
 
     # ------------------------------------------------------------ the directory
 

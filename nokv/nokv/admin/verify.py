@@ -76,7 +76,7 @@ async def _verify(store: ObjectStore, stream: Stream, scratch: Path, until_ns: i
 
 
 async def missing_in(store: ObjectStore, backup: Path, scratch: Path) -> list[Missing]:
-    """Return the objects that a store lacks for an ordinary backup. It needs an empty folder."""
+    """Return the objects that a store lacks for a named backup. It needs an empty folder."""
     try:
         with backup.open("rb") as stream:
             head = read_head(stream)

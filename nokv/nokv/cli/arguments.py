@@ -15,11 +15,11 @@ _CENTURY_S: Final = 100 * 365 * 86_400
 
 
 def add_action(
-    actions: argparse._SubParsersAction[Any], name: str, summary: str
+    actions: argparse._SubParsersAction[Any], name: str, summary: str, *aliases: str
 ) -> argparse.ArgumentParser:
     """Add a command, or an action such as `member list`. Its help begins with `summary`."""
     parser: argparse.ArgumentParser = actions.add_parser(
-        name, help=summary, description=f"{summary[0].upper()}{summary[1:]}."
+        name, aliases=aliases, help=summary, description=f"{summary[0].upper()}{summary[1:]}."
     )
     return parser
 

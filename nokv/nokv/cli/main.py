@@ -106,7 +106,7 @@ GROUPS: Final = {
         ),
         "run": Command(
             "nokv.cli.mount.run",
-            "run a command in a private copy of a directory, then merge, accept or discard it",
+            "run a command in a clone, which you then merge or discard",
         ),
         "diff": Command(
             "nokv.cli.namespace.diff", "show what changed between two states of a directory"
@@ -223,6 +223,19 @@ GROUPS: Final = {
 
 COMMANDS: Final = {name: one for group in GROUPS.values() for name, one in group.items()}
 
+DESCRIPTION: Final = "NoKV is a shared filesystem for AI training jobs and agents."
+COMMON: Final = (
+    "up", "put", "ls", "mount", "workspace", "snapshot", "clone", "merge", "publish", "run",
+)  # fmt: skip
+"""The commands that `nokv` shows without arguments."""
+EXAMPLE: Final = """\
+  nokv up
+  nokv workspace create /project
+  nokv put notes.txt /project
+  nokv snapshot create /project --name first
+  nokv clone /project /experiment
+"""
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
@@ -290,7 +303,7 @@ def _run(arguments: list[str]) -> int:
         except SystemExit as done:
             return done.code if isinstance(done.code, int) else EXIT_USAGE
         if getattr(options, "run", None) is None:
-            parser.print_help(sys.stderr)
+            sys.stderr.write(_introduction())
             return EXIT_USAGE
         return _perform(options)
     except ImportError as error:
@@ -299,6 +312,15 @@ def _run(arguments: list[str]) -> int:
             raise
         sys.stderr.write(f"nokv: {text}\n")
         return EXIT_USAGE
+
+
+def _introduction() -> str:
+    """Return the common commands and an example."""
+    commands = "".join(f"  {name:<11}{COMMANDS[name].summary}\n" for name in COMMON)
+    return (
+        f"{DESCRIPTION}\n\ncommon commands:\n{commands}\nexample:\n{EXAMPLE}\n"
+        "`nokv --help` lists all commands, and `nokv COMMAND --help` explains one.\n"
+    )
 
 
 def _perform(options: argparse.Namespace) -> int:
@@ -408,7 +430,7 @@ def parser_of(*commands: str, is_alone: bool = False) -> Parser:
     parser = Parser(
         prog="nokv",
         formatter_class=_GroupedHelp,
-        description="Manage a replicated filesystem namespace over object storage.",
+        description=DESCRIPTION,
         epilog="NOKV_CLUSTER=host:port,... names the cluster. Without it, commands use the cluster "
         "that `nokv up` started on this machine. If the cluster uses TLS, set NOKV_TLS_CA, "
         "NOKV_TLS_CERT and NOKV_TLS_KEY to the client's files (see `nokv certs client --help`). "

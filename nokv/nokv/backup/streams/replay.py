@@ -96,7 +96,7 @@ class Replay:
 
     @property
     def head(self) -> Head:
-        """The states, described like those of an ordinary backup."""
+        """The states, described like those of a named backup."""
         first, *others = (one for one in self.reached.values() if one.index)
         shards = tuple(
             ShardImage(shard=one.shard, backup=0, version=one.version, index=one.index)
@@ -200,7 +200,7 @@ class Replay:
         if not reached.index and self._begins_later(listing := self._listing(reached.shard)):
             first = moment_text(listing.images[0].wall_ns + 999)
             message = f"the continuous backup of shard {reached.shard} begins at {first}"
-            hint = "choose a later moment, or an ordinary backup: nokv backup list"
+            hint = "choose a later moment, or a named backup: nokv backup list"
             raise BackupGone(message, hint=hint)
         if not (reached.index or reached.shard):
             raise BackupDamaged(reached.lost, hint="restore another backup: nokv backup list")

@@ -55,7 +55,9 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     add_actions(actions)
     create = add_action(
-        actions, "create", "store the volume's metadata, and retain the objects that it needs"
+        actions,
+        "create",
+        "create a named backup of the metadata, and retain the objects that it needs",
     )
     set_for_operators(create, _create)
     create.add_argument(
@@ -66,7 +68,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
         "--name", default="", metavar="NAME", help="the backup's name (default: the present time)"
     )
     create.add_argument(
-        "--retention", type=duration_ns, default=duration_ns("30d"), metavar="TIME",
+        "--ttl", "--retention", type=duration_ns, default=duration_ns("30d"), metavar="TIME",
         help="how long to keep the backup and the objects it needs: 12h, 30d (default: 30d)",
     )  # fmt: skip
     add_flag(create, "--json", "print one JSON object")
@@ -90,7 +92,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     add_flag(verify, "--json", "print one JSON object")
     verify.set_defaults(run=_verify)
     delete = add_action(
-        actions, "delete", "delete a backup, and reclaim objects that only it needed"
+        actions, "delete", "delete a named backup, and reclaim objects that only it needed"
     )
     set_for_operators(delete, _delete)
     delete.add_argument("name", metavar="NAME", help="a name that `nokv backup list` shows")
@@ -154,9 +156,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     store, sources = await core.object_store(), await core.sources()
     try:
         with output.status():
-            manifest = await create_backup(
-                core, store, name=name, keep_ns=options.retention, to=path
-            )
+            manifest = await create_backup(core, store, name=name, keep_ns=options.ttl, to=path)
     except OSError as error:
         if not isinstance(error, NokvError):  # also of the temporary file
             error.filename = path

@@ -58,7 +58,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
         help="a supplementary group; may be repeated",
     )  # fmt: skip
     create.add_argument(
-        "--expires", type=_expires_s, default="24h", metavar="DURATION",
+        "--ttl", "--expires", type=_expires_s, default="24h", metavar="TIME",
         help="how long it lasts, such as 8h or 30d, or never (default: 24h)",
     )  # fmt: skip
     create.add_argument(
@@ -82,7 +82,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     extend = add_action(actions, "extend", "postpone the expiry of an active token")
     extend.add_argument("name", metavar="NAME", help="as nokv token list shows it")
     extend.add_argument(
-        "--expires", type=_expires_s, default="24h", metavar="DURATION",
+        "--ttl", "--expires", type=_expires_s, default="24h", metavar="TIME",
         help="its minimum lifetime from now, such as 7d, or never (default: 24h)",
     )  # fmt: skip
     add_flag(extend, "--json", "print one JSON object")
@@ -98,10 +98,10 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     add_flag(show, "--json", "print one JSON object")
     set_command(show, with_client(_show, only_reads=True))
 
-    own = add_action(actions, "cluster", "print the admin secret, which has all rights")
+    own = add_action(actions, "admin", "print the admin secret, which has all rights", "cluster")
     own.epilog = "With it in NOKV_TOKEN, all commands work where [auth] required is set."
     add_config(own)
-    own.set_defaults(run=_print_clusters)
+    own.set_defaults(run=_print_admin_secret)
     add_rotate(actions)
 
 
@@ -120,7 +120,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         snapshots=options.snapshot,
         user=options.user,
         groups=options.group,
-        expires_s=options.expires,
+        expires_s=options.ttl,
         clients=options.clients,
         share_percent=options.time_share,
     )
@@ -167,7 +167,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _extend(fs: AsyncClient, options: argparse.Namespace) -> int:
-    info = await fs.tokens.extend(options.name, expires_s=options.expires)
+    info = await fs.tokens.extend(options.name, expires_s=options.ttl)
     if options.json:
         output.line(_fields(info))
     else:
@@ -195,7 +195,7 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-def _print_clusters(options: argparse.Namespace) -> int:
+def _print_admin_secret(options: argparse.Namespace) -> int:
     secret = admin_secret(options)
     # NOKV_TOKEN may still have a former secret of this machine's node.
     for settings in (options.config, deployed.NODE_CONFIG):

@@ -624,7 +624,7 @@ def _announce(folder: ClusterFolder, foreign: list[str], *, as_json: bool) -> No
     print(f"export NOKV_CLUSTER={folder.addresses}")
     if _requires_token(folder):
         settings = quoted(str(folder.first_path / "node.toml"))
-        print(f"export NOKV_TOKEN=$(nokv token cluster --config {settings})")
+        print(f"export NOKV_TOKEN=$(nokv token admin --config {settings})")
     sys.stdout.flush()
 
 

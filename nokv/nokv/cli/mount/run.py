@@ -131,7 +131,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
     if options.force and not (options.accept or options.merge or options.fetch):
-        hint = "check the copy first, then: nokv run --accept NAME --force"
+        hint = "check the copy first, then: nokv run --merge NAME --force"
         raise UsageError("--force needs --accept or --merge, or --fetch", hint=hint)
     given = [name for name in merge.OPTIONS if getattr(options, name)]
     if options.patch and (options.json or not options.diff):

@@ -232,7 +232,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             if not is_lost:
                 say(incomplete_text(run.name))
             needs_force = is_marked or options.write_back
-            await say_next(fs, run.name, options, force=needs_force)
+            await say_next(fs, run, options, force=needs_force)
             return EXIT_FAILED if needs_force else code or EXIT_FAILED
         accepted = options.accept_if_ok and not code
         if not count and await fs.runs.is_changed(run.name):
@@ -245,7 +245,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
                     return code
         if accepted:
             return await try_accept(fs, run.name, "", options)
-        await say_next(fs, run.name, options)
+        await say_next(fs, run, options)
         return code
 
 
@@ -312,7 +312,7 @@ async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) 
     mount_paths.refresh_mount()
     if code or options.dry_run:
         say(f"copy {run.name} remains:")
-        await say_next(fs, run.name, options)
+        await say_next(fs, run, options)
         return code
     is_wanted = options.name or options.resume or is_partial
     if not (is_wanted or (await fs.runs.status(run.name)).is_resumed):

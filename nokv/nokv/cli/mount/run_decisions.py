@@ -18,8 +18,10 @@ from nokv.errors import (
     NotFound,
     NotPermitted,
     PredicateFailed,
+    ResultTooLarge,
     quoted,
 )
+from nokv.types.formats import MERGE_FORMAT
 from nokv.types.values import FileType
 
 if TYPE_CHECKING:
@@ -111,10 +113,9 @@ async def fetch_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _is_repository(fs: AsyncClient, name: str, path: str | None) -> bool:
+async def _is_repository(fs: AsyncClient, run: Run, path: str | None) -> bool:
     """Return whether a copy and its original both have a `.git` directory."""
     with suppress(NokvError):
-        run = await fs.runs.get(name)
         return all([await fs.is_dir(f"{one}/.git") for one in (path or run.path, run.copy)])
     return False
 
@@ -147,7 +148,7 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
         say(f"copy {name} remains:")
         is_refused = isinstance(error, NotPermitted) and await fs.runs.is_incomplete(name)
         await say_next(
-            fs, name, options, force=options.force or is_refused, moved=path * (path != run.path)
+            fs, run, options, force=options.force or is_refused, moved=path * (path != run.path)
         )
         return EXIT_FAILED
     if settings:
@@ -180,7 +181,7 @@ async def merge_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     code, _ = await try_merge(fs, run, options.original, options, print)
     if not (options.json or options.dry_run):
         sys.stdout.flush()
-        if code and await _is_repository(fs, run.name, options.original):
+        if code and await _is_repository(fs, run, options.original):
             words = ("--fetch", run.name, *["--from", options.original] * bool(options.original))
             say(f"let git merge it instead: {output.command(options.printed, 'run', *words)}")
         say_kept(run.name, options)
@@ -214,6 +215,10 @@ async def try_merge(
         complain(error)
         if isinstance(error, NotFound) and not await fs.exists(path or run.path):
             say(f"if {output.shown(path or run.path)} was renamed, add --from and its new path")
+        if isinstance(error, ResultTooLarge) and await _can_accept(fs, run):
+            words = ("--accept", run.name, *(("--from", path) if path else ()))
+            accept = output.command(options.printed, "run", *words)
+            say(f"or replace an unchanged original with the whole copy: {accept}")
         code = EXIT_FAILED
     return code, is_partial
 
@@ -232,24 +237,32 @@ async def discard_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def say_next(
-    fs: AsyncClient, name: str, options: argparse.Namespace, *, force: bool = False, moved: str = ""
+    fs: AsyncClient, run: Run, options: argparse.Namespace, *, force: bool = False, moved: str = ""
 ) -> None:
     """Print the commands that decide about a copy. `moved` is the new path of the original."""
     from nokv.client.inner import is_in_repository
 
-    is_sandboxed, skips, checkout = False, False, ""
-    with suppress(NotFound):  # another command has just removed it
-        is_sandboxed, run = (await fs.runs.status(name)).is_sandboxed, await fs.runs.get(name)
-        checkout = run.checkout
-        skips = not checkout and await is_in_repository(fs, moved or run.path)
-    is_git = await _is_repository(fs, name, moved)
-    verbs = (*["fetch"] * is_git, "merge", *["accept"] * (not is_sandboxed))
-    for verb in ("fetch",) if checkout else verbs:
+    name, skips, verbs = run.name, False, ["fetch"]
+    if not run.checkout:
+        with suppress(NotFound):  # the original was renamed or removed
+            skips = await is_in_repository(fs, moved or run.path)
+        verbs = ["fetch", "merge"] if await _is_repository(fs, run, moved) else ["merge"]
+        is_wanted = options.accept or options.accept_if_ok or not await fs.core.speaks(MERGE_FORMAT)
+        if is_wanted and await _can_accept(fs, run):
+            verbs.append("accept")
+    for verb in verbs:
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         more = ["--skip-ignored"] * (skips and verb == "merge")
         say(f"{verb}: {output.command(options.printed, 'run', *words, *more)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
     _warn_if_renewed(name, options)
+
+
+async def _can_accept(fs: AsyncClient, run: Run) -> bool:
+    """Return whether an accept is safe to suggest. It would bring a sandboxed copy's git hooks."""
+    with suppress(NotFound):  # another command has just removed it
+        return not (run.checkout or (await fs.runs.status(run.name)).is_sandboxed)
+    return False
 
 
 def _warn_if_renewed(name: str, options: argparse.Namespace) -> None:

@@ -53,20 +53,16 @@ def add_clone(parser: argparse.ArgumentParser) -> None:
         "the path of the copy, which must not exist",
         metavar="TARGET",
     )
-    _add_snapshot(parser)
+    parser.add_argument(
+        "--at", metavar="SNAPSHOT",
+        help="copy the state in this snapshot of the source (default: the present state)",
+    )  # fmt: skip
     add_flag(
         parser, "--keep-base",
         "keep the copied state for as long as the copy exists, so that nokv merge always works",
     )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
     set_command(parser, with_client(_clone))
-
-
-def _add_snapshot(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--at", metavar="SNAPSHOT",
-        help="copy the state in this snapshot of the source (default: the present state)",
-    )  # fmt: skip
 
 
 async def _clone(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -101,7 +97,7 @@ def _print_result(options: argparse.Namespace, made: ViewMade, path: str, what: 
         fields = {"view": made.view, "inode": made.inode, "version": made.created}
         output.line(output.named("path", path) | fields)
     else:
-        print(f"{output.shown(path)} is {what}, view {made.view}")
+        print(f"{output.shown(path)} is {what}")
 
 
 # ---------------------------------------------------------------- workspace
@@ -116,15 +112,12 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
         "create a workspace: a directory whose snapshots keep no data outside it",
     )
     add_path(create, "path", CREATE, "the new directory, which must not exist")
-    create.add_argument(
-        "--from", dest="source", type=READ, metavar="SOURCE",
-        help="make a clone of this directory instead; unless that is in a workspace, the clone"
-        " keeps data from outside it. To avoid this, fill an empty workspace with nokv cp -a",
-    )  # fmt: skip
-    _add_snapshot(create)
+    # Released scripts may use these two. `nokv clone` does the same.
+    create.add_argument("--from", dest="source", type=READ, help=argparse.SUPPRESS)
+    create.add_argument("--at", help=argparse.SUPPRESS)
     create.add_argument(
         "-m", "--mode", type=new_mode, metavar="MODE",
-        help="permission bits; not with --from (default: 755 less the umask)",
+        help="permission bits (default: 755 less the umask)",
     )  # fmt: skip
     add_flag(create, "--json", "print one JSON object")
     set_command(create, with_client(_create))
@@ -174,7 +167,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     path, source = options.path, options.source
     if source is None:
         if options.at is not None:
-            raise UsageError("--at needs a directory to copy", hint="add --from PATH")
+            raise UsageError("--at needs a directory to copy", hint="use nokv clone --at")
         mode = 0o755 if options.mode is None else options.mode
         made = await fs.workspaces.create(path, int(mode))
         if options.mode is not None:
@@ -235,7 +228,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         top = b"/".join(row.path.split(b"/")[:2])
         if top in trash:
             path = f"{os.fsdecode(trash[top] + row.path.removeprefix(top))} (in the trash)"
-        print(f"{output.shown(path)}  view {row.view}  {kind}  {age}  {size}")
+        print(f"{output.shown(path)}  {kind}  {age}  {size}")
     return 0
 
 

@@ -47,7 +47,7 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
         help="a snapshot of this directory; with --copy also a time, such as @14:05 or @20m",
     )
     parser.add_argument(
-        "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
+        "--ttl", "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
         help="how long to keep the replaced state, as an automatic snapshot (default: 7d)",
     )  # fmt: skip
     add_flag(
@@ -79,7 +79,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.versions.clones_workspaces import view_at
     from nokv.watchers import replacing
 
-    keep_s = options.keep / 1e9
+    keep_s = options.ttl / 1e9
     if not options.path.strip("/"):
         copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
         raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")

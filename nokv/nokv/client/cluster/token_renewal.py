@@ -167,7 +167,7 @@ class Renewal:
             return
         self._warn_s = math.inf
         name = router.caller.grant.name if router.caller and router.caller.grant else ""
-        advice = f"extend it: nokv token extend {name} --expires 7d"
+        advice = f"extend it: nokv token extend {name} --ttl 7d"
         if self._file is not None:
             advice = f"put a new one into {self._file.path}, or {advice}"
         advice += f" ({self._problem})" if self._problem else ""

@@ -146,7 +146,7 @@ class AdminAuth:
             message = "the admin secret was replaced"
             if is_worker:  # it reads the keyring again
                 return NotReady(message)
-            return TokenRefused(message, hint="print the new one on a node: nokv token cluster")
+            return TokenRefused(message, hint="print the new one on a node: nokv token admin")
         message = "the admin secret or token is wrong: mistyped, or of another cluster"
         hint = (
             "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"

@@ -148,7 +148,7 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         said = await shell(
             fs, clone_workspace._clone, parsed(clone, "/runs/7", "/runs/8", "--at", "before")
         )
-        assert said == ["/runs/8 is a copy of /runs/7 at snapshot before, view 1"]
+        assert said == ["/runs/8 is a copy of /runs/7 at snapshot before"]
         assert await fs.read("/runs/8/f") == b"old"
         said = await shell(
             fs, clone_workspace._clone, parsed(clone, "/runs/7", "/runs/9", "--json")
@@ -158,19 +158,18 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         said = await shell(
             fs, clone_workspace._create, parsed(workspace, "create", "/ws", "-m", "700")
         )
-        assert said == ["/ws is an empty workspace, view 3"]
+        assert said == ["/ws is an empty workspace"]
         assert (await fs.stat("/ws")).mode & 0o777 == 0o700
         words = ("create", "/ws/a", "--from", "/runs/8")
         said = await shell(fs, clone_workspace._create, parsed(workspace, *words))
-        assert said == ["/ws/a is a copy of /runs/8, view 4"]
+        assert said == ["/ws/a is a copy of /runs/8"]
         rows = await shell(fs, clone_workspace._list, parsed(workspace, "list"))
-        assert [row.split("  ")[:3] for row in rows] == [
-            ["/runs/8", "view 1", "copy based on /runs/7"],
-            ["/runs/9", "view 2", "copy based on /runs/7"],
-            ["/ws", "view 3", "workspace without an origin"],
+        assert [row.split("  ")[:2] for row in rows] == [
+            ["/runs/8", "copy based on /runs/7"],
+            ["/runs/9", "copy based on /runs/7"],
+            ["/ws", "workspace without an origin"],
             [
                 "/ws/a",
-                "view 4",
                 "copy based on /runs/7",
             ],  # /runs/8 changed nothing
         ]
@@ -185,7 +184,7 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         )
         await fs.rename("/runs/7", "/seven\n")
         rows = await shell(fs, clone_workspace._list, parsed(workspace, "list"))
-        assert rows[0].split("  ")[2] == "copy based on /seven\\n"
+        assert rows[0].split("  ")[1] == "copy based on /seven\\n"
         await fs.rename("/seven\n", "/runs/7")
         held = parsed(snapshot.add_snapshot, "list")
         [row] = await shell(fs, snapshot._list, held)
