@@ -1,4 +1,4 @@
-# Copy this file and edit it. docs/guides/operations/ansible.md lists all variables.
+# Copy this file and edit it. docs/guides/operations/ansible.md lists further variables.
 all:
   vars:
     nokv_wheel: nokv-0.5.0.dev0-py3-none-any.whl
