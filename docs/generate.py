@@ -27,7 +27,7 @@ from nokv import client, errors
 from nokv.cli import main as cli
 from nokv.client import shard_placement, tokens, trash, watch
 from nokv.client.buckets import copy_into_volume, find_foreign, importing, sources
-from nokv.client.cluster import shipping, status
+from nokv.client.cluster import continuous_backup, status
 from nokv.client.files import file_objects, foreign_origins, locks, publish, upload
 from nokv.client.training import checkpoints, drafts
 from nokv.client.versions import clones_workspaces, diff, file_history, private_copies, snapshots
@@ -203,7 +203,7 @@ VALUES: tuple[type[Any], ...] = (
         private_copies.Work,
         status.ShardStatus,
         status.NodeStatus,
-        shipping.BackupStatus,
+        continuous_backup.BackupStatus,
     ),
     *(client.Outcome, client.MergeResult, client.Conflict, client.GitRepository, client.GitCommit),
     *(client.Timeline, client.PathState, client.Restored, client.RecentWrites),

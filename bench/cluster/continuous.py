@@ -14,7 +14,7 @@ from bench.harness import comparison, workloads
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
 from bench.harness.run import Bench, store_on
-from nokv.client.cluster.shipping import flush, set_switch
+from nokv.client.cluster.continuous_backup import flush, set_switch
 from nokv.client.fs import AsyncClient
 from nokv.local.folder import NodePorts, Store, node_toml
 from nokv.local.ports import free_ports

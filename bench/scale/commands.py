@@ -20,7 +20,7 @@ import nokv
 from bench.harness import workloads
 from bench.harness.processes import anonymous_mib, state_file
 from bench.harness.run import Bench, raw_bucket, store_on
-from nokv.client.cluster.shipping import flush
+from nokv.client.cluster.continuous_backup import flush
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, node_toml
 from nokv.local.ports import free_ports

@@ -1,4 +1,4 @@
-"""NoKV: a replicated namespace for AI training and agents, with file contents in S3.
+"""NoKV: a shared filesystem for AI training and agents, with file contents in S3.
 
 import nokv
 

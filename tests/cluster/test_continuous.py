@@ -14,7 +14,7 @@ from tests.cluster.conftest import Done, client
 
 from nokv import connect, connect_sync
 from nokv.cli.main import main
-from nokv.client.cluster.shipping import set_switch
+from nokv.client.cluster.continuous_backup import set_switch
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import ForeignVolume
 from nokv.local.cluster import LocalCluster

@@ -19,7 +19,7 @@ from tests.fixtures import data_directory, features, features_22, features_25
 
 from nokv import connect_sync
 from nokv.admin.restore import restore
-from nokv.backup.streams.catalog import LATEST, choose, listings
+from nokv.backup.continuous.catalog import LATEST, choose, listings
 from nokv.client import AsyncClient, connect
 from nokv.errors import Immutable, LockHeld
 from nokv.local.cluster import LocalCluster

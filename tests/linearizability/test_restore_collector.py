@@ -14,7 +14,7 @@ DOES_NOT_WAIT = """
 import sys
 
 if "nokv.server.worker" in " ".join(sys.orig_argv):
-    from nokv.server.worker.shipper import Shipper
+    from nokv.server.worker.continuous_backup import Shipper
 
     async def switch(self):
         return self._switch

@@ -18,7 +18,7 @@ if "nokv.server.shard" in " ".join(sys.orig_argv):
 
     streaming.GATHER_S = 3600.0
 if "nokv.server.worker" in " ".join(sys.orig_argv):
-    from nokv.server.worker.shipper import Shipper
+    from nokv.server.worker.continuous_backup import Shipper
 
     Shipper.holds_collector = property(lambda self: tuple(self._copies))
 """

@@ -119,9 +119,9 @@ def test_files_in_order_are_still_prefetched(space: Namespace, address: str) -> 
 def test_readers_start_under_load_and_end_when_idle(space: Namespace) -> None:
     code = """import sys
 from nokv.cli.main import main
-from nokv_fuse.readers import assignments, limits, pool
+from nokv_fuse.readers import scheduling, limits, pool
 limits.automatic_count, pool.SATURATED = lambda _: 2, 0
-assignments.BUSY_TICKS, assignments.IDLE_TICKS = 1, 6
+scheduling.BUSY_TICKS, scheduling.IDLE_TICKS = 1, 6
 sys.exit(main(sys.argv[1:]))"""
     options = str(space.directory), "--snapshot=s", "--daemon", f"--log={space.log}"
     assert space.run(sys.executable, "-c", code, "mount", *options).returncode == 0

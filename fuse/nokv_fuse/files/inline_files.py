@@ -1,6 +1,7 @@
-"""Moves small files from the metadata to the object store, after close(2) has returned.
+"""Which writes are stored inline, and how small files then move to the object store.
 
-Such a file is durable already. A move that fails costs only room in the metadata.
+A file moves after close(2) has returned. It is durable already, so a move that fails costs only
+room in the metadata.
 """
 
 from __future__ import annotations
@@ -15,10 +16,14 @@ from nokv.concurrency.tasks import in_parallel
 from nokv.types.commands import Op, Publish, PublishMode
 from nokv.types.formats import CLOSED_FILES_FORMAT, FOLD_BODY_FORMAT
 from nokv.types.inline import MoveClosed
+from nokv.types.limits import INLINE_BYTES_CAP
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import Contents
-from nokv_fuse.files.publishing import inline_limit
+
+SYNCED: Final = 8
+"""After fsync(2), up to this multiple of the volume's `inline_max` is stored inline. So a database
+waits for one commit, and not for the store. Later writes move these bytes to the store."""
 
 FILES_MAX: Final = 64
 """Files that wait for their move. Further ones are stored before close(2) returns."""
@@ -31,6 +36,11 @@ COLLECT_S: Final = 1.0
 
 AGAIN_S: Final = 5.0
 """The pause after a failure, and how long `finish` waits."""
+
+
+def inline_limit(core: Core) -> int:
+    """Return how many bytes may be stored inline, so that a program does not wait for the store."""
+    return min(SYNCED * core.volume.inline_max, INLINE_BYTES_CAP)
 
 
 class Inline(NamedTuple):

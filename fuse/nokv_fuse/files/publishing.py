@@ -43,19 +43,16 @@ from nokv.types.commands import (
     SetAttr,
 )
 from nokv.types.formats import CTIME_FORMAT
-from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.results import AtomicDone, Made, Published, Result
 from nokv.types.values import At, Attr, ChunkMap, Extent
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import PERMISSIONS, Contents, Unpublished, pieces
 from nokv_fuse.files.early_uploads import EarlyUploads
+from nokv_fuse.files.inline_files import inline_limit
 
 AGAIN_S: Final = 1.0
 """Pause before a failed upload is repeated."""
-
-SYNCED: Final = 8
-"""After fsync(2), up to this multiple of the volume's `inline_max` is stored inline. So a database
-waits for one commit, and not for the store. Later writes move these bytes to the store."""
 
 
 class Piece(NamedTuple):
@@ -137,11 +134,6 @@ async def publish(
                     raise
                 await asyncio.sleep(AGAIN_S)
     return is_changed
-
-
-def inline_limit(core: Core) -> int:
-    """Return how many bytes may be stored inline, so that a program does not wait for the store."""
-    return min(SYNCED * core.volume.inline_max, INLINE_BYTES_CAP)
 
 
 def may_repeat(core: Core, error: OSError, end_s: float) -> bool:

@@ -24,9 +24,9 @@ from nokv_fuse.bindings.metrics import resident_bytes
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.protocol import Header, Read
 from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.readers.assignments import TICK_S, Action, Assignments
 from nokv_fuse.readers.limits import share_bytes
 from nokv_fuse.readers.messages import BATCH, MESSAGE_BYTES, Counts, Job, Report, Setup
+from nokv_fuse.readers.scheduling import TICK_S, Action, Assignments
 from nokv_fuse.readers.selection import Selection
 from nokv_fuse.stats import ReaderStats, Stats
 

@@ -38,8 +38,8 @@ from nokv.objects.volume_marker import await_volume
 from nokv.types.values import StoredChunk, StoredExtent
 from nokv_fuse.files.memory import reuse_blocks
 from nokv_fuse.kernel.protocol import encode_reply
-from nokv_fuse.readers.assignments import OPEN_MAX
 from nokv_fuse.readers.messages import BATCH, MESSAGE_BYTES, Counts, Job, Report, Setup
+from nokv_fuse.readers.scheduling import OPEN_MAX
 
 REPORT_S: Final = 0.02
 """Replies are reported together, because each report wakes the server."""

@@ -34,15 +34,15 @@ from nokv.client.inner import Session, expect
 from nokv.errors import ObjectStoreError, SessionExpired, Stale
 from nokv.types.commands import DelegateWrites, Op, ReturnWrites, Step
 from nokv.types.delegations import QUIET_S
-from nokv.types.limits import INLINE_BYTES_CAP
 from nokv.types.reads import AttrReply, GetAttr, Read
 from nokv.types.results import Made, Published, Replayed, Result, WritesDelegated
 from nokv.types.values import At, Attr
 from nokv.types.write_back import GetWriteBack, WriteBackReply
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
+from nokv_fuse.files.inline_files import inline_limit
 from nokv_fuse.files.open_files import OpenFiles
-from nokv_fuse.files.publishing import AGAIN_S, SYNCED, may_repeat
+from nokv_fuse.files.publishing import AGAIN_S, may_repeat
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import FAILURES, Reported, io_error
 from nokv_fuse.writeback.batch import Batch, Body
@@ -522,7 +522,7 @@ class Journal:
     async def _store(self, sealed: _Sealed) -> BatchUpload:
         options, core = self._requests.options, await self._requests.home(self.root)
         inline_max = core.volume.inline_max
-        if sealed.is_synced and sealed.batch.n_bytes <= min(SYNCED * inline_max, INLINE_BYTES_CAP):
+        if sealed.is_synced and sealed.batch.n_bytes <= inline_limit(core):
             inline_max = max(inline_max, sealed.batch.n_bytes)
         stored = BatchUpload(core, options, await core.session(options.deadline_s))
         try:

@@ -11,10 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.admin.restore import Choices, Restored, check_allowed, restore
+from nokv.backup.continuous.catalog import LATEST, Stream, choose, is_stream, worked_in
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.lost_clusters import unadopted
 from nokv.backup.manage import fetch, find, find_in_bucket
-from nokv.backup.streams.catalog import LATEST, Stream, choose, is_stream, worked_in
 from nokv.errors import BackupGone, ObjectStoreError, UsageError
 from nokv.objects.interface import ObjectStore
 from nokv.objects.s3.bucket_urls import without_bucket

@@ -39,6 +39,9 @@ from nokv.admin.verify import (
     describe_end,
     exact_moment,
 )
+from nokv.backup.continuous.catalog import Stream, streams_in, worked_in
+from nokv.backup.continuous.marks import Mark, read_mark
+from nokv.backup.continuous.replay import Reached, Replay
 from nokv.backup.format import (
     MANIFEST,
     Head,
@@ -53,9 +56,6 @@ from nokv.backup.format import (
 )
 from nokv.backup.lost_clusters import check_not_gone, stated
 from nokv.backup.manage import complete, read_manifest, verify_stream
-from nokv.backup.streams.catalog import Stream, streams_in, worked_in
-from nokv.backup.streams.marks import Mark, read_mark
-from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import (
     BackupDamaged,
     BackupGone,

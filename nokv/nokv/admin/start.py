@@ -32,9 +32,9 @@ from nokv.admin.initial_members import Founding, InitialMember
 from nokv.admin.named_backups import FETCHED_FILE, checked_backup, location_of, restore_named
 from nokv.admin.restore import RESTORING_FILE, Choices
 from nokv.admin.store import ANSWER_S
+from nokv.backup.continuous.catalog import Stream
 from nokv.backup.first_start import first_starts
 from nokv.backup.format import Head
-from nokv.backup.streams.catalog import Stream
 from nokv.client.admin import Admin
 from nokv.errors import (
     BackupDamaged,

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from nokv.admin.missing_objects import Missing, fsck, incomplete_since
 from nokv.admin.offline_state import placed_paths, reap, sources_in, with_paths
+from nokv.backup.continuous.catalog import Stream
+from nokv.backup.continuous.replay import Reached, Replay
 from nokv.backup.format import pieces_of, read_head
-from nokv.backup.streams.catalog import Stream
-from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import BackupDamaged, BackupGone, DataDirectoryError
 from nokv.kv.errors import StoreFailed
 from nokv.kv.image import restore_image

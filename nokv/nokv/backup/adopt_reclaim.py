@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
+from nokv.backup.continuous.catalog import with_other_changes
+from nokv.backup.continuous.marks import copies_of
 from nokv.backup.format import MANIFEST, Manifest, place
 from nokv.backup.lost_clusters import (
     UNKNOWN,
@@ -29,9 +31,7 @@ from nokv.backup.manage import (
     place_of_row,
     restored,
 )
-from nokv.backup.streams.catalog import with_other_changes
-from nokv.backup.streams.marks import copies_of
-from nokv.client.cluster.shipping import flush
+from nokv.client.cluster.continuous_backup import flush
 from nokv.errors import NotPermitted, ObjectStoreUnavailable, UsageError
 from nokv.objects.interface import ObjectStore
 from nokv.types.commands import AdoptVolume, EndBackup

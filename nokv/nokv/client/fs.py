@@ -22,9 +22,9 @@ from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
 from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, is_time, needs_snapshot, on_its_shard
+from nokv.client.cluster.continuous_backup import BackupStatus, backup_status
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
-from nokv.client.cluster.shipping import BackupStatus, backup_status
 from nokv.client.cluster.status import ShardStatus, status_of
 from nokv.client.copying import copy_file, move_between_views
 from nokv.client.copying.ranges import Origin

@@ -14,8 +14,8 @@ from msgspec.structs import astuple
 
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.calls import ask, change, query
+from nokv.client.cluster.continuous_backup import flush
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.shipping import flush
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED

@@ -14,13 +14,13 @@ from tests.simulation.whole.cluster import SETTINGS, Cluster
 from tests.simulation.whole.loop import Loop
 
 from nokv.admin.verify import verify
-from nokv.backup.streams.catalog import LATEST, choose
-from nokv.backup.streams.layout import list_stream
-from nokv.client.cluster.shipping import flush, read_switch
+from nokv.backup.continuous.catalog import LATEST, choose
+from nokv.backup.continuous.layout import list_stream
+from nokv.client.cluster.continuous_backup import flush, read_switch
 from nokv.errors import ObjectStoreDenied
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.stores.memory import MemoryStore
-from nokv.server.worker import shipper
+from nokv.server.worker import continuous_backup
 from nokv.state.machine import StateMachine
 from nokv.types.reads import GetUsage
 from nokv.types.streams import NEWEST
@@ -84,7 +84,7 @@ def play(scenario, folder):
 
     gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
     SETTINGS["worker.sweep_interval_ms"] = "60000"
-    shipper.IMAGE_PAUSE_S, loop = 1.0, Loop(random.Random(1))
+    continuous_backup.IMAGE_PAUSE_S, loop = 1.0, Loop(random.Random(1))
     cluster = Cluster(folder / "cluster", loop, random.Random(1))
     cluster.is_old, cluster.session_ttl_s, cluster.store._errors = False, 10.0, 0.0
     loop.run_until_complete(loop.create_task(begin()))

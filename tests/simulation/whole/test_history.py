@@ -9,16 +9,16 @@ import pytest
 from tests.simulation.whole.cluster import Clock
 from tests.simulation.whole.stream_scene import main, run
 
+from nokv.backup.continuous import damage
+from nokv.backup.continuous.catalog import LATEST, choose
+from nokv.backup.continuous.replay import Replay
 from nokv.backup.format import mark_of, place
-from nokv.backup.streams import damage
-from nokv.backup.streams.catalog import LATEST, choose
-from nokv.backup.streams.replay import Replay
-from nokv.client.cluster.shipping import flush, set_keep, set_switch, stream_status
+from nokv.client.cluster.continuous_backup import flush, set_keep, set_switch, stream_status
 from nokv.client.shell.move_between_shards import move_data
 from nokv.errors import BackupGone, ObjectStoreDenied, ObjectUnreadable, Unavailable
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.shard import service
-from nokv.server.worker import shipper
+from nokv.server.worker import continuous_backup
 from nokv.state.machine import StateMachine
 from nokv.state.ops.gc import retention
 from nokv.state.store import keys
@@ -50,7 +50,7 @@ async def earliest_ns(scene):
 
 
 async def each_moment_of_the_window_is_restorable(scene):
-    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 3.0
+    continuous_backup.REPLAY_MIN_S, continuous_backup.IMAGE_PAUSE_S = 0.0, 3.0
     fs, cluster, sizes = scene.fs, scene.cluster, {}
     await set_keep(fs.core, 12 * S)
     for turn in range(18):
@@ -137,7 +137,7 @@ async def each_moment_has_a_file_that_moves_between_unequal_clocks(scene):
 
 
 async def the_complete_moment_is_just_before_the_first_object_that_a_mirror_lacks(scene):
-    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 3.0
+    continuous_backup.REPLAY_MIN_S, continuous_backup.IMAGE_PAUSE_S = 0.0, 3.0
     await set_keep(scene.fs.core, 3600 * S)
     for turn in range(20):
         if turn:
@@ -182,7 +182,7 @@ async def damage_is_reported_and_repaired_and_earlier_moments_remain(scene):
 
 
 async def the_history_outlasts_the_loss_of_its_keep_objects(scene):
-    shipper.REPLAY_MIN_S, fs = 0.0, scene.fs
+    continuous_backup.REPLAY_MIN_S, fs = 0.0, scene.fs
     await set_keep(fs.core, 3600 * S)
     await fs.write_bytes("/a", BODY)
     moment = now_ns(scene)
@@ -305,7 +305,7 @@ def test_history(scenario, tmp_path):
 
 
 async def collector_ignores_keep(scene):
-    shipper.Retention = lambda _keep_ns, versions: Retention(0, versions)
+    continuous_backup.Retention = lambda _keep_ns, versions: Retention(0, versions)
     await each_moment_of_the_window_is_restorable(scene)
 
 

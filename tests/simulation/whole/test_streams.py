@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from tests.simulation.whole.stream_scene import main, run
 
-from nokv.client.cluster.shipping import flush
+from nokv.client.cluster.continuous_backup import flush
 from nokv.errors import BackupDamaged
-from nokv.server.worker import shipper
+from nokv.server.worker import continuous_backup
 
 
 async def a_failure_stops_the_collector_and_an_image_closes_the_gap(scene):
@@ -44,20 +44,20 @@ async def an_idle_client_causes_no_objects_and_deleted_data_leaves(scene):
     await asyncio.sleep(90)
     assert scene.store.names == before
     assert await has_secret()
-    shipper.IMAGE_AGE_NS = 30 * 10**9
+    continuous_backup.IMAGE_AGE_NS = 30 * 10**9
     await asyncio.sleep(65)
     assert not await has_secret()
 
 
 async def two_images_remain_and_one_may_be_damaged(scene):
-    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 5.0
+    continuous_backup.REPLAY_MIN_S, continuous_backup.IMAGE_PAUSE_S = 0.0, 5.0
     seen = set()
     for number in range(20):
         await scene.fs.mkdir(f"/{number}")
         await asyncio.sleep(1)
         seen.update((await scene.listing()).images)
     assert 3 <= len(seen) <= 6
-    shipper.REPLAY_MIN_S = 100.0
+    continuous_backup.REPLAY_MIN_S = 100.0
     await asyncio.sleep(5)
     await scene.fs.mkdir("/last")
     await flush(scene.fs.core)
@@ -74,7 +74,7 @@ async def two_images_remain_and_one_may_be_damaged(scene):
 
 
 async def the_bucket_is_restorable_at_each_deletion_while_leaders_change(scene):
-    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 1.0
+    continuous_backup.REPLAY_MIN_S, continuous_backup.IMAGE_PAUSE_S = 0.0, 1.0
     cluster, delete, buckets = scene.cluster, scene.store.delete, []
 
     async def watched(names):
@@ -99,7 +99,7 @@ async def the_bucket_is_restorable_at_each_deletion_while_leaders_change(scene):
 
 
 async def a_reader_that_pruning_overtakes_lists_again(scene):
-    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 1.0
+    continuous_backup.REPLAY_MIN_S, continuous_backup.IMAGE_PAUSE_S = 0.0, 1.0
     get, (first,) = scene.store.get, (await scene.listing()).images
 
     async def late(name, *arguments):

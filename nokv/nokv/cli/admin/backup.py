@@ -203,9 +203,9 @@ def _run_list(options: argparse.Namespace) -> int:
 
 async def _list_stored(options: argparse.Namespace) -> int:
     """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
+    from nokv.backup.continuous.catalog import restorable
     from nokv.backup.lost_clusters import unadopted
     from nokv.backup.manage import manifests
-    from nokv.backup.streams.catalog import restorable
 
     store = await _store_of(options)
     damaged: list[BackupDamaged] = []
@@ -385,7 +385,7 @@ async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
 
 def _verify(options: argparse.Namespace) -> int:
     from nokv.admin.named_backups import check_moment
-    from nokv.backup.streams.catalog import is_stream
+    from nokv.backup.continuous.catalog import is_stream
 
     _check_endpoint(options)
     check_moment(options.source, options.until)
@@ -394,7 +394,7 @@ def _verify(options: argparse.Namespace) -> int:
 
 async def _replayed(options: argparse.Namespace) -> int:
     from nokv.admin.verify import describe_behind, describe_complete, describe_end, verify
-    from nokv.backup.streams.catalog import choose, restorable
+    from nokv.backup.continuous.catalog import choose, restorable
 
     store = await _store_of(options)
     try:

@@ -46,7 +46,7 @@ def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
 
 
 async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.cluster.shipping import backup_status, flush
+    from nokv.client.cluster.continuous_backup import backup_status, flush
     from nokv.times import moment_text
 
     if options.wait:
@@ -83,7 +83,7 @@ async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _switch(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.cluster.shipping import read_switch, set_keep, set_switch
+    from nokv.client.cluster.continuous_backup import read_switch, set_keep, set_switch
 
     is_on = options.state == "on"
     if options.keep is not None:

@@ -344,7 +344,7 @@ async def _store_with_token(fs: AsyncClient, path: str) -> Finding:
 
 async def _continuous(fs: AsyncClient, shards: list[int]) -> Finding:
     """Check that the bucket can restore these shards. A lag has a finding of its own."""
-    from nokv.client.cluster.shipping import read_switch, stream_status
+    from nokv.client.cluster.continuous_backup import read_switch, stream_status
 
     subject = "continuous backup"
     if not (switch := await read_switch(fs.core)).is_on:

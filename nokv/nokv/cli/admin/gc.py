@@ -126,7 +126,7 @@ async def _gc(core: Core, *, run: bool = False) -> GcStatus:
 
 async def _held(core: Core) -> tuple[str, StreamUpkeep]:
     """Return a text about the drills that retain space, or "", and what the worker retains."""
-    from nokv.client.cluster.shipping import stream_status
+    from nokv.client.cluster.continuous_backup import stream_status
     from nokv.wire.rpc import StreamUpkeep
 
     if not await core.speaks(STREAM_FORMAT):

@@ -15,7 +15,7 @@ from nokv.types.streams import COMPLETE, NEWEST
 if TYPE_CHECKING:
     from nokv.admin.missing_objects import Missing
     from nokv.admin.restore import Choices
-    from nokv.backup.streams.replay import Reached
+    from nokv.backup.continuous.replay import Reached
 
 _FORMS: Final = "'2027-01-04 14:05', '14:05 UTC', 10m for ten minutes ago, or complete"
 

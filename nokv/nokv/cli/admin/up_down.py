@@ -762,8 +762,8 @@ def _down(options: argparse.Namespace) -> int:
 
 def _ship(folder: ClusterFolder) -> bool:
     """Wait for the continuous backup of a running cluster. If it fails, warn and return False."""
+    from nokv.client.cluster.continuous_backup import flush
     from nokv.client.cluster.core import ClientConfig
-    from nokv.client.cluster.shipping import flush
     from nokv.client.connect import connect
     from nokv.wire.tls import files_from_environment
 

@@ -165,7 +165,7 @@ def _confirm(original: str, gone: list[str]) -> None:
 async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.backup.adopt_reclaim import reclaim
     from nokv.backup.lost_clusters import RECLAIM_S
-    from nokv.client.cluster.shipping import read_switch, set_switch
+    from nokv.client.cluster.continuous_backup import read_switch, set_switch
 
     core = fs.core
     store, own = await core.object_store(), await own_cluster(core, options)

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from nokv.client.cluster.confine import addresses, confined, readdress
+from nokv.client.cluster.continuous_backup import back_up_copy
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.shipping import back_up_copy
 from nokv.errors import (
     CrossesShard,
     NokvError,

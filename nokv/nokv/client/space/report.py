@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from nokv.client import reserved
 from nokv.client.cluster.calls import ask
+from nokv.client.cluster.continuous_backup import stream_status
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.shipping import stream_status
 from nokv.client.paths import AnyPath, decode_name, plain_path
 from nokv.client.paths import at as address
 from nokv.client.space.survey import Surveyed, surveying

@@ -23,10 +23,10 @@ from typing import Final, TypeVar
 import msgspec
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
+from nokv.backup.continuous.catalog import listings, read_announcement, remove_ended
 from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
 from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone, stated
-from nokv.backup.streams.catalog import listings, read_announcement, remove_ended
 from nokv.concurrency.unused_memory import free_regularly, share_heap
 from nokv.errors import (
     ConfigError,
@@ -55,6 +55,7 @@ from nokv.server.worker.backup_duties import (
     make_scheduled,
     release_unneeded,
 )
+from nokv.server.worker.continuous_backup import Shipper
 from nokv.server.worker.digester import Digester
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
@@ -63,7 +64,6 @@ from nokv.server.worker.learner_promotion import finish_joining
 from nokv.server.worker.pack_rewriter import Connect, PackRewriter
 from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
-from nokv.server.worker.shipper import Shipper
 from nokv.types.commands import Op
 from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
 from nokv.types.reads import (

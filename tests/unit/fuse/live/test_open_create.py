@@ -16,7 +16,7 @@ from tests.unit.fuse.calls import ROOT, close, make, write
 from nokv.client import AsyncClient
 from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.types.reads import Lookup
-from nokv_fuse.files.publishing import inline_limit
+from nokv_fuse.files.inline_files import inline_limit
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import listing, moves
 from nokv_fuse.metadata import lookup as opening

@@ -21,7 +21,7 @@ from tests.unit.objects.s3_mock import (
     s3_mock,
 )
 
-from nokv.backup.streams.catalog import remove_ended
+from nokv.backup.continuous.catalog import remove_ended
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from typing import Final
 
-from nokv.backup.streams.layout import checked_body
+from nokv.backup.continuous.layout import checked_body
 from nokv.errors import BackupDamaged, ObjectCorrupt, ObjectMissing, ObjectUnreadable
 from nokv.kv.errors import ImageDamaged
 from nokv.kv.image import check_piece, read_pieces

@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from nokv_fuse.readers import assignments
-from nokv_fuse.readers.assignments import IDLE_TICKS, SILENT_TICKS, Action, Assignments
+from nokv_fuse.readers import scheduling
+from nokv_fuse.readers.scheduling import IDLE_TICKS, SILENT_TICKS, Action, Assignments
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_each_request_comes_out_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignments, "OPEN_MAX", 4)
+    monkeypatch.setattr(scheduling, "OPEN_MAX", 4)
     draw, book = random.Random(seed), Assignments[int](3, is_fixed=bool(seed % 2))
     running: dict[int, list[int]] = {}
     given: list[int] = []

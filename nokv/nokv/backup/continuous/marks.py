@@ -6,10 +6,10 @@ from contextlib import suppress
 
 import msgspec
 
+from nokv.backup.continuous.catalog import NAME
 from nokv.backup.format import mark_of, place_of
 from nokv.backup.lost_clusters import stated
 from nokv.backup.manage import marks_of
-from nokv.backup.streams.catalog import NAME
 from nokv.errors import ObjectCorrupt, ObjectMissing
 from nokv.objects.interface import ObjectStore
 

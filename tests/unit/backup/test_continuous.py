@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 from tests.unit.server.local import VOLUME, LocalShard
 
-from nokv.backup.streams.catalog import Stream, listings
-from nokv.backup.streams.layout import (
+from nokv.backup.continuous.catalog import Stream, listings
+from nokv.backup.continuous.layout import (
     LAST,
     encode_segment,
     list_end,
@@ -15,7 +15,7 @@ from nokv.backup.streams.layout import (
     part_name,
     segment_name,
 )
-from nokv.backup.streams.replay import Replay
+from nokv.backup.continuous.replay import Replay
 from nokv.errors import BackupDamaged, NotSupported
 from nokv.kv.image import LmdbImageSource, source_pieces
 from nokv.kv.lmdb_store import LmdbKV

@@ -15,16 +15,16 @@ from typing import Final
 
 import msgspec
 
-from nokv.backup.format import Head, ShardImage
-from nokv.backup.streams.catalog import NAME, Stream, listings
-from nokv.backup.streams.layout import (
+from nokv.backup.continuous.catalog import NAME, Stream, listings
+from nokv.backup.continuous.layout import (
     Image,
     Listing,
     Segment,
     decode_segment,
     parse_listing,
 )
-from nokv.backup.streams.marks import Mark
+from nokv.backup.continuous.marks import Mark
+from nokv.backup.format import Head, ShardImage
 from nokv.client.shard_placement import reserved_at
 from nokv.errors import BackupDamaged, BackupGone, NotSupported, ObjectCorrupt, ObjectMissing
 from nokv.kv.errors import ImageDamaged, ImageNewer

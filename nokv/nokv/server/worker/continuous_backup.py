@@ -12,10 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
-from nokv.backup.format import PART_BYTES
-from nokv.backup.streams.catalog import Stream, announce, announced, read_announcement, remove
-from nokv.backup.streams.damage import DamageFinder
-from nokv.backup.streams.layout import (
+from nokv.backup.continuous.catalog import Stream, announce, announced, read_announcement, remove
+from nokv.backup.continuous.damage import DamageFinder
+from nokv.backup.continuous.layout import (
     LAST,
     Image,
     Keep,
@@ -28,7 +27,8 @@ from nokv.backup.streams.layout import (
     part_name,
     segment_name,
 )
-from nokv.backup.streams.marks import Mark, copies_of
+from nokv.backup.continuous.marks import Mark, copies_of
+from nokv.backup.format import PART_BYTES
 from nokv.concurrency.tasks import twice_if_late
 from nokv.errors import ForeignVolume, NokvError, NotPermitted, NotReady, ObjectStoreError
 from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectStore

@@ -18,9 +18,9 @@ from typing import Final
 
 import msgspec
 
+from nokv.backup.continuous.layout import Listing, list_stream, parse_listing
 from nokv.backup.lost_clusters import stated, unadopted
 from nokv.backup.manage import delete_all, names_of
-from nokv.backup.streams.layout import Listing, list_stream, parse_listing
 from nokv.errors import (
     BackupGone,
     ObjectCorrupt,
