@@ -434,7 +434,7 @@ def test_the_port_counts_streams_apart_from_requests() -> None:
             server = running.nodes[0].server
             (connection,) = [one for one in server.connections if one.streams]
             assert connection.streams == 1
-            assert server.requests == 0
+            assert server.admission.requests == 0
             assert isinstance(connection, rpc.Connection)
 
     asyncio.run(main())

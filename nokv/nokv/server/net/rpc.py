@@ -1,4 +1,4 @@
-"""The RPC server: connections, requests, deadlines and limits.
+"""The RPC server: connections, requests and deadlines.
 
 The server cuts each read of a socket into requests and passes them to the `Handler`, which answers
 each `Call` at once or later. Requests need no tasks or futures. All answers of one turn of the
@@ -39,6 +39,7 @@ from nokv.monitoring.exposition import Histogram
 from nokv.objects.read_tickets import Sealer
 from nokv.server.config import RpcConfig
 from nokv.server.net.admin_auth import AdminAuth
+from nokv.server.net.admission import Admission
 from nokv.server.net.clients import Clients, Rate, keep_alive
 from nokv.server.net.deadlines import Deadlines
 from nokv.server.net.descriptors import limits
@@ -59,15 +60,12 @@ from nokv.wire.rpc import (
     Hello,
     HelloReply,
     Ping,
-    PollRecalls,
     Pong,
-    Renew,
     Request,
     RequestBody,
     Response,
     ResponseBody,
     Role,
-    Status,
     request_codec,
     response_codec,
 )
@@ -84,21 +82,10 @@ TURN_REQUESTS_MAX: Final = 512
 STREAM_ERROR_ID: Final = 0
 """Id of what belongs to no request. After such an error, the server closes the connection."""
 
-TOKEN_SHARE: Final = 4
-"""One token may have a quarter of the open requests, and of their bytes."""
-
-URGENT_FACTOR: Final = 2
-"""The limits of open requests are so much higher for renewals, operators and the node itself."""
-
-OPERATORS_MORE: Final = 16
-"""Connections beyond the limit, so that an operator can revoke a client that has all others."""
-
 STRANGER_BYTES_MAX: Final = 64 * 1024
 """How much a TLS connection without a certificate may send before its hello is accepted."""
 
 _WRITE_HIGH_BYTES: Final = 1024 * 1024
-_RENEWALS: Final = frozenset({Renew, PollRecalls, Status})
-"""With `Status`, a client finds the leader for its renewal."""
 _PONG: Final = Pong()
 _encode: Final = msgspec.msgpack.encode
 
@@ -223,14 +210,10 @@ class RpcServer:
         self.tls = tls
         self.loop: Final = asyncio.get_running_loop()
         self.connections: set[Connection] = set()
-        self.requests = 0
-        """Number of unanswered requests; at most `config.requests_max`."""
-        self.request_bytes = 0
-        """Total size of the unanswered requests."""
+        self.admission: Final = Admission(config, self.limits.served)
         self.stopping = False
         """While this is set, new requests fail with NotReady."""
         self.requests_total = 0
-        self.overloaded_total = 0
         self.late_total = 0
         """Number of requests that missed their deadline."""
         self.hostile_total = 0
@@ -295,13 +278,13 @@ class RpcServer:
             self._listener.close()
         if self._acceptor is not None:
             await self._acceptor.stop()
-        if self.requests:
+        if self.admission.requests:
             self._drained = self.loop.create_future()
             try:
                 async with asyncio.timeout(wait_s):
                     await self._drained
             except TimeoutError:
-                log.warning("stopped with %d requests unanswered", self.requests)
+                log.warning("stopped with %d requests unanswered", self.admission.requests)
         self.flush()
         self.deadlines.cancel()
         self.hellos.cancel()
@@ -335,28 +318,12 @@ class RpcServer:
 
     def settled(self) -> None:
         """Wake `stop` if no request is open any more."""
-        if not self.requests and self._drained is not None and not self._drained.done():
+        if not self.admission.requests and self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
-
-    # ------------------------------------------------------------ limits
 
     def _missed(self, call: Call) -> None:
         self.late_total += 1
         call.fail(DeadlineExceeded("the node could not answer in time"))
-
-    def has_its_share(self, use: Use, factor: int) -> bool:
-        """Return whether new requests of a token must be refused, to leave room for others."""
-        return (
-            use.requests * TOKEN_SHARE >= factor * self.config.requests_max
-            or use.request_bytes * TOKEN_SHARE >= factor * self.config.request_bytes_max
-        )
-
-    def full(self, factor: int) -> bool:
-        """Return whether new requests must be refused, with limits that are so much higher."""
-        return (
-            self.requests >= factor * self.config.requests_max
-            or self.request_bytes >= factor * self.config.request_bytes_max
-        )
 
 
 class Connection(asyncio.Protocol):
@@ -615,14 +582,11 @@ class Connection(asyncio.Protocol):
             return
         limit_ms = server.config.deadline_ms
         left_ms = min(request.deadline_ms or limit_ms, limit_ms)
-        is_urgent = type(body) in _RENEWALS or self.role != Role.CLIENT
-        factor = URGENT_FACTOR if is_urgent else 1
-        if server.full(factor) or server.stopping or request.shard != server.shard or left_ms < 0:
+        if server.stopping or request.shard != server.shard or left_ms < 0:
             self._send(request.id, error_reply(self._refusal(request)))
             return
-        if self._use is not None and server.has_its_share(self._use, factor):
-            server.overloaded_total += 1
-            self._send(request.id, error_reply(Overloaded("the token has too many open requests")))
+        if refusal := server.admission.refusal_of_request(body, self.role, self._use):
+            self._send(request.id, error_reply(refusal))
             return
         call = Call(self, request.id, now_s, now_s + left_ms / 1000, len(data))
         self._calls.add(call)
@@ -635,14 +599,10 @@ class Connection(asyncio.Protocol):
 
     def _count(self, sign: int, call: Call) -> None:
         """Add an open request to the server's and the token's, or subtract it."""
-        server, use, n_bytes = self._server, self._use, sign * call.size_bytes
-        server.requests += sign
-        server.request_bytes += n_bytes
-        if use is not None:
-            use.requests += sign
-            use.request_bytes += n_bytes
-            if sign < 0 and server.shares and (share := server.shares.of(self.caller)):
-                share.forget(call)
+        server, use = self._server, self._use
+        server.admission.count(sign, call.size_bytes, use)
+        if sign < 0 and use and server.shares and (share := server.shares.of(self.caller)):
+            share.forget(call)
 
     def _steer(self, body: GrantWatch | CloseWatch) -> None:
         """Pass a message to its stream.
@@ -668,12 +628,7 @@ class Connection(asyncio.Protocol):
             return WrongShard(message)
         if request.deadline_ms < 0:
             return BadRequest(f"the deadline must not be negative, got {request.deadline_ms} ms")
-        if self._server.stopping:
-            return NotReady("this node is stopping")
-        self._server.overloaded_total += 1
-        if self._server.requests >= self._server.config.requests_max:
-            return Overloaded("this node has as many open requests as rpc.requests_max allows")
-        return Overloaded("the open requests of this node have reached rpc.request_bytes_max")
+        return NotReady("this node is stopping")
 
     def _pass_on(self, request: Request, data: bytes) -> None:
         """Give the connection to the process of its shard, with everything that was read."""
@@ -711,13 +666,9 @@ class Connection(asyncio.Protocol):
         server, hello = self._server, request.body
         server.strangers.pop(self, None)
         server.hellos.remove(self, self._hello_due_s)
-        limit = server.config.connections_max or server.limits.served
-        limit += OPERATORS_MORE * (hello.role == Role.ADMIN)
-        if len(server.connections) - len(server.strangers) > limit and hello.role != Role.WORKER:
-            server.overloaded_total += 1
-            message = f"this node has reached its limit of {limit} connections"
-            hint = "close other clients, or raise rpc.connections_max on the nodes"
-            self.dismiss(Overloaded(message, hint=hint), request.id)
+        served = len(server.connections) - len(server.strangers)
+        if refusal := server.admission.refusal_of_hello(hello.role, served):
+            self.dismiss(refusal, request.id)
             return
         if hello.role == Role.ADMIN and not hello.token:
             self.dismiss(self._without_secret(hello), request.id)

@@ -95,7 +95,7 @@ class NodeView:
             "raft": status.counters,
             "volume": shard.identity.cluster.volume.volume,
             "connections": len(shard.rpc.connections),
-            "requests_open": shard.rpc.requests,
+            "requests_open": shard.rpc.admission.requests,
             "disk_low": shard.space.low,
             "tls_expires_s": None if shard.tls is None else shard.tls.expires_s,
             "shards": {
@@ -136,13 +136,15 @@ class NodeView:
     def _rpc(self, out: Exposition) -> None:
         rpc = self._shard.rpc
         out.gauge("nokv_rpc_connections", "Open client connections.", len(rpc.connections))
-        out.gauge("nokv_rpc_requests_open", "Requests without an answer yet.", rpc.requests)
-        out.gauge("nokv_rpc_request_bytes", "Bytes of open requests.", rpc.request_bytes)
+        out.gauge(
+            "nokv_rpc_requests_open", "Requests without an answer yet.", rpc.admission.requests
+        )
+        out.gauge("nokv_rpc_request_bytes", "Bytes of open requests.", rpc.admission.request_bytes)
         out.counter("nokv_rpc_requests_total", "Requests received.", rpc.requests_total)
         out.counter(
             "nokv_rpc_overloaded_total",
             "Refused because of full queues.",
-            rpc.overloaded_total,
+            rpc.admission.overloaded_total,
         )
         out.counter(
             "nokv_rpc_deadline_exceeded_total",

@@ -22,7 +22,6 @@ from nokv.errors import (
     Unavailable,
     WrongCluster,
 )
-from nokv.server.config import RpcConfig
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
@@ -341,11 +340,14 @@ def test_a_full_node_is_asked_until_the_deadline() -> None:
     async def main() -> None:
         async with cluster(1) as running, running.connect() as fs:
             server = running.nodes[0].server
-            server.config = RpcConfig(listen="", connections_max=1)
+            server.admission.connections_max = 1
             with pytest.raises(Overloaded, match="limit of 1 connections"):
                 await running.connect(config=ClientConfig(deadline_s=1))
-            refusals, waiting = server.overloaded_total, asyncio.create_task(_connect(running))
-            await _until(lambda: server.overloaded_total > refusals)
+            refusals, waiting = (
+                server.admission.overloaded_total,
+                asyncio.create_task(_connect(running)),
+            )
+            await _until(lambda: server.admission.overloaded_total > refusals)
             await fs.close()
             await (await waiting).close()
 

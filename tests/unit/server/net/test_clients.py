@@ -15,7 +15,6 @@ from nokv.cli.admin.status_clients import ROWS_SHOWN, report
 from nokv.client.admin import Admin
 from nokv.client.cluster.connected import Answer, merged
 from nokv.errors import NokvError, NotSupported, Overloaded, ResultTooLarge, TokenRefused
-from nokv.server.config import RpcConfig
 from nokv.server.net.clients import (
     CLIENTS_A_PAGE,
     EXPIRIES_MAX,
@@ -110,7 +109,7 @@ async def test_a_revocation_needs_all_nodes_to_be_upgraded() -> None:
 @in_loop
 async def test_an_operator_can_connect_to_a_full_node() -> None:
     async with cluster(1) as running:
-        running.nodes[0].server.config = RpcConfig(listen="127.0.0.1:0", connections_max=1)
+        running.nodes[0].server.admission.connections_max = 1
         only = await greeted(running, "")
         with pytest.raises(Overloaded):
             await greeted(running, "")

@@ -91,7 +91,7 @@ async def serving(config: RpcConfig | None = None) -> AsyncIterator[tuple[RpcSer
     try:
         yield server, echo, f"{host}:{port}"
     finally:
-        await server.stop(0.01 if server.requests else 5)
+        await server.stop(0.01 if server.admission.requests else 5)
 
 
 def run(test: Callable[[RpcServer, Echo, str], Awaitable[None]], **limits: int) -> None:
@@ -228,8 +228,8 @@ def test_any_bytes_cost_the_connection_only() -> None:
                     response_codec.decode(answer)
             assert await witness.call(Ping()) == Pong()
             await witness.close()
-            assert server.requests == 0
-            assert server.request_bytes == 0
+            assert server.admission.requests == 0
+            assert server.admission.request_bytes == 0
 
         run(test)
 
@@ -252,7 +252,7 @@ def test_a_deadline_is_told_and_a_late_answer_dropped() -> None:
         assert isinstance(response.body, ErrorReply)
         assert response.body.code == DeadlineExceeded.code
         echo.held[0].answer(Pong())
-        assert (server.late_total, server.requests) == (1, 0)
+        assert (server.late_total, server.admission.requests) == (1, 0)
         assert await connection.call(Ping()) == Pong()
         writer.close()
         await writer.wait_closed()
@@ -304,7 +304,7 @@ def test_a_full_node_refuses_and_recovers() -> None:
         assert await asyncio.gather(*held) == [Pong()] * 3
         with pytest.raises(BadRequest, match="1"):
             await connection.call(MakeDigest(1))
-        assert server.overloaded_total == 1
+        assert server.admission.overloaded_total == 1
         await connection.close()
 
     run(test, requests_max=3)
@@ -319,7 +319,7 @@ def test_one_connection_cannot_have_more_open_than_its_share() -> None:
         with pytest.raises(BadRequest):
             await other.call(MakeDigest(1))
         await echo.have(4)
-        assert server.requests == 4
+        assert server.admission.requests == 4
         answered = 0
         while answered < 20:
             assert len(echo.held) - answered <= 4
@@ -409,7 +409,7 @@ def test_a_client_that_does_not_read_is_sent_away() -> None:
         transport.resume_reading()  # type: ignore[attr-defined]
         with contextlib.suppress(OSError):
             await reader.read()
-        assert server.requests == 0
+        assert server.admission.requests == 0
         writer.close()
         with contextlib.suppress(OSError):
             await writer.wait_closed()

@@ -124,7 +124,7 @@ def test_frames_follow_the_first_answer() -> None:
         assert opened == WatchOpened(0, 1, 4, 7)
         second, _ = await connection.open_stream(OPEN, other.take, timeout_s=60)
         assert second != number
-        assert (connection.streams, connection.in_flight, server.requests) == (2, 0, 0)
+        assert (connection.streams, connection.in_flight, server.admission.requests) == (2, 0, 0)
         for cursor in range(9, 20):
             body = handler.tellers[0].tell(cursor)
         await listener.have(12)

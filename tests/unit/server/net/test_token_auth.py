@@ -229,7 +229,9 @@ async def test_a_token_has_a_limited_number_of_connections() -> None:
 async def test_a_token_leaves_requests_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async with with_token() as (running, operator, secret):
         node, connection = running.nodes[0], await greeted(running, secret)
-        monkeypatch.setattr("nokv.server.net.rpc.TOKEN_SHARE", node.server.config.requests_max // 2)
+        monkeypatch.setattr(
+            "nokv.server.net.admission.TOKEN_SHARE", node.server.config.requests_max // 2
+        )
         for _ in range(3):
             await connection.call(rpc.Status())
         node.silent = True
