@@ -13,9 +13,10 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Final, NamedTuple, Self
 
 from nokv.client.arguments import checked
+from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.confine import confine
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.node_routing import READ_ATTEMPT_S, backoff_s
+from nokv.client.cluster.node_routing import READ_ATTEMPT_S
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import on_shard

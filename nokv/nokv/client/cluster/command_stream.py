@@ -20,8 +20,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.confine import confine
-from nokv.client.cluster.node_routing import Router, Settled, backoff_s, in_shard
+from nokv.client.cluster.node_routing import Router, Settled, in_shard
 from nokv.errors import (
     DeadlineExceeded,
     NokvError,

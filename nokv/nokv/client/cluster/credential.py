@@ -40,6 +40,11 @@ class Credential:
             return None
         return self._error
 
+    def check(self) -> None:
+        """Raise TokenRefused if the client's token has ended, and no other one has come in time."""
+        if (refusal := self.refusal) is not None:
+            raise refusal.reworded()
+
     def add(self, connection: RpcConnection) -> None:
         """Close a connection when the secret is refused or replaced."""
         self._connections[:] = [*(one for one in self._connections if not one.closed), connection]

@@ -32,6 +32,7 @@ class KnownCluster(NamedTuple):
 
     def give_to(self, router: Router) -> None:
         """Let a new router connect only at its first request."""
-        router.cluster, router.volume, router.caller = self.cluster, self.volume, self.caller
+        router.connections.cluster = self.cluster
+        router.volume, router.caller = self.volume, self.caller
         router.format, router.sharded = self.formats[router.shard], self.sharded
         router.is_lazy = True

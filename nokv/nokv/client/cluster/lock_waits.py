@@ -7,7 +7,8 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from nokv.client.cluster.node_routing import Router, backoff_s
+from nokv.client.cluster.backoff import backoff_s
+from nokv.client.cluster.node_routing import Router
 from nokv.errors import LockCached, NokvError, SessionExpired, TokenRefused
 from nokv.types.locks import LocksWaited, LockWait, WaitLocks
 from nokv.types.values import Caller

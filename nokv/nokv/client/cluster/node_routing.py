@@ -1,4 +1,4 @@
-"""Connections to the nodes, the search for the leader, and the choice of a node for each read.
+"""The search for the leader, and the choice of a node for each read.
 
 The router begins with a connection to one random node, and opens others when it needs them. It
 learns further nodes from answers. Pings detect nodes that hang, so that a read loses little more
@@ -18,10 +18,13 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.confine import confine
+from nokv.client.cluster.connections import CONNECT_TIMEOUT_S, QUEUE_S, Connections
 from nokv.client.cluster.credential import Credential
 from nokv.client.cluster.nodes import NODES_MAX, Node, Nodes
 from nokv.client.cluster.throttle import Throttle
+from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     BadRequest,
     ConfigError,
@@ -31,10 +34,7 @@ from nokv.errors import (
     NokvError,
     NotLeader,
     NotReady,
-    ObjectStoreError,
     Overloaded,
-    Remedy,
-    TokenRefused,
     Unavailable,
     WrongCluster,
 )
@@ -48,7 +48,6 @@ from nokv.wire.address import parse_address
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection, speaks_tls
 from nokv.wire.rpc import (
-    SIGNER,
     Consistency,
     HelloReply,
     Ping,
@@ -60,20 +59,12 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
 )
-from nokv.wire.secret import hello_with
 from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT
 
 log = logging.getLogger("nokv.client")
 waiting_log = logging.getLogger("nokv.client.waiting")
 """Logs what a client waits for. The command line shows it at a terminal."""
 
-CONNECT_TIMEOUT_S: Final = 2.0
-QUEUE_S: Final = 15.0
-"""A connection waits up to so much longer for its handshake. Calls try other nodes meanwhile."""
-HEAD_START_S: Final = 0.5
-"""How long a new client waits for one node before it also tries the next."""
-HEAD_START_STEPS: Final = 10
-"""It waits in steps, so that time in which its own process stands still hardly counts."""
 FOLLOWER_READS: Final = 32
 """After so many reads of the present, a client connects to the leader, which answers sooner."""
 SPREAD_CALLS: Final = 16
@@ -103,16 +94,11 @@ TLS_PATIENCE_S: Final = 0.5
 """A new client gives up after TLS has failed for so long, because its settings will not change."""
 STATUS_PAUSE_S: Final = 0.1
 """Pause before the leader is searched again, because the last one has stepped down."""
-BACKOFF_MIN_S: Final = 0.02
-BACKOFF_MAX_S: Final = 1.0
 OVERLOAD_ATTEMPTS: Final = 4
 """The pause after a refusal for load is that after so many further attempts."""
 
 PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 """Errors of a read that may succeed at another node or a little later."""
-
-_REFUSALS = (Overloaded, WrongCluster, NotReady, Forbidden)
-"""Errors of a hello that come from a running node."""
 
 
 def parse_cluster(text: str) -> tuple[str, ...]:
@@ -136,13 +122,6 @@ def parse_cluster(text: str) -> tuple[str, ...]:
     return addresses
 
 
-def backoff_s(attempt: int, rng: random.Random) -> float:
-    """Return a random pause before retry number `attempt`, which counts from 1; 0 for attempt 0."""
-    if attempt <= 0:
-        return 0.0
-    return rng.uniform(0.0, min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2.0 ** min(attempt, 16)))
-
-
 def in_shard(shard: int, error: NokvError) -> NokvError:
     """Return an error whose message begins with the shard's number, unless that is 0."""
     if shard and error.shard is None:
@@ -155,7 +134,7 @@ Settled = Callable[[Result | NokvError], None]
 
 
 class Router:
-    """The connections to one cluster. Use it from one event loop.
+    """Sends requests to the nodes of one shard. Use it from one event loop.
 
     Args:
         addresses: the first nodes to try; at least one.
@@ -180,12 +159,9 @@ class Router:
         token: bytes = b"",
         shard: int = 0,
     ) -> None:
-        self.cluster = cluster
         self.shard: Final = shard
         self.volume: VolumeReply | None = None
         """The volume record; None until a node has returned it."""
-        self.on_leader: Callable[[], None] | None = None
-        """Called when a leader has been found."""
         self.on_command: Callable[[Op], tuple[Own, Settled] | None] | None = None
         """For a holder of delegations: returns `Command.own`, and what receives the outcome."""
         self.format = 1
@@ -202,10 +178,6 @@ class Router:
         """That token's own limit of clients, or 0."""
         self.is_lazy = False
         """Whether `KnownCluster` has replaced the first hello. Only a request then connects."""
-        self.credential = Credential(token)
-        self._agent = agent
-        self.credential.tls, self._renew_tls = tls, renew_tls
-        self._tls_problem = ""
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
         self._leader: Node | None = None
@@ -220,12 +192,22 @@ class Router:
         self._finding: asyncio.Task[None] | None = None
         self._watch: asyncio.Task[None] | None = None
         self._reported = False
-        self._used: list[Node] = []
-        """Nodes with a connection or an attempt, also if they have left the members meanwhile."""
-        self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._first: Router | None = None
         """Of a further shard: the router of shard 0, which knows all nodes."""
+        self.connections: Final = Connections(
+            self._nodes,
+            Credential(token),
+            cluster=cluster,
+            shard=shard,
+            agent=agent,
+            rng=self._rng,
+            renew_tls=renew_tls,
+            knows_volume=lambda: self.volume is not None,
+            on_open=self._opened,
+            on_close=self._changed.set,
+        )
+        self.credential.tls = tls
 
     # ------------------------------------------------------------ life
 
@@ -255,7 +237,8 @@ class Router:
         while True:
             # The last round may be too short for an answer: keep each node's last reason.
             left_s = max(0.05, end - loop.time())
-            errors |= await self._connect_one(left_s)
+            self._home, failed = await self.connections.connect_one(left_s)
+            errors |= failed
             if self.volume is None:
                 for error in map(errors.get, given):
                     if isinstance(error, WrongCluster | BadRequest | Forbidden):
@@ -294,36 +277,26 @@ class Router:
 
     async def close(self) -> None:
         """Close all connections. Pending calls raise Unavailable."""
-        self._closed = True
-        openings = [task for node in self._used for task in (node.opening, node.checking)]
-        tasks = [task for task in (self._watch, self._finding, *openings) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        for node in dict.fromkeys((*self._nodes, *self._used)):
-            if node.connection is not None:
-                await node.connection.close()
-            if node.asking is not None:
-                await asyncio.wait([node.asking])
+        await self.connections.close(self._watch, self._finding)
 
     def beside(self, shard: int) -> Router:
         """Return the router of another shard. It is not started yet."""
         made = Router(
             [node.address for node in self._nodes],
             cluster=self.cluster,
-            agent=self._agent,
+            agent=self.connections.agent,
             rng=self._rng,
-            renew_tls=self._renew_tls,
+            renew_tls=self.connections.renew_tls,
             shard=shard,
         )
-        made._first, made.credential = self, self.credential
+        made._first, made.connections.credential = self, self.credential
         return made
 
     def connect_to_all(self) -> None:
         """From now on, keep a connection to every node, so that a failover needs no handshake."""
         if not self._wants_all:
             self._wants_all = True
-            self._open_all(self.nodes)
+            self.connections.open_all(self.nodes)
             self._changed.set()
 
     def _learn_all(self) -> None:
@@ -331,6 +304,16 @@ class Router:
         for node in () if self._first is None else self._first.nodes:
             if node.number:
                 self._nodes.learn(node.number, node.address)
+
+    @property
+    def cluster(self) -> str:
+        """The cluster's id; empty until it is known."""
+        return self.connections.cluster
+
+    @property
+    def credential(self) -> Credential:
+        """The secret of the connections, which all shards share."""
+        return self.connections.credential
 
     @property
     def tls(self) -> ssl.SSLContext | None:
@@ -353,114 +336,23 @@ class Router:
     # ------------------------------------------------------------ connections
 
     async def connection(self, node: Node) -> RpcConnection:
-        """Return the open connection to a node, or open one. Concurrent callers share the attempt.
-
-        Raises:
-            Unavailable, WrongCluster, Forbidden, BadRequest: the errors of `RpcConnection.connect`.
-        """
-        live = node.live
-        if live is not None:
-            return live
-        self.check_token()
-        if self._closed:
-            message = "the client is closed"
-            raise Unavailable(message)
-        return await asyncio.shield(node.opening or self._begin_opening(node))
+        """Return the open connection to a node, or open one. Raises as `Connections.get`."""
+        return await self.connections.get(node)
 
     async def connect_signer(self, node: Node) -> RpcConnection:
         """Open a connection to a node's signer. The caller closes it. Raises as `connection`."""
-        self.check_token()
-        if self._closed:
-            message = "the client is closed"
-            raise ObjectStoreError(message)
-        return await self._connect(node, SIGNER)
+        return await self.connections.connect_signer(node)
 
-    def check_token(self) -> None:
-        """Raise TokenRefused if the client's token has ended, and no other one has come in time."""
-        if (refusal := self.credential.refusal) is not None:
-            raise refusal.reworded()
-
-    async def _connect(self, node: Node, shard: int, *, is_reread: bool = False) -> RpcConnection:
-        credential, secret = self.credential, self.credential.secret
-        try:
-            connection = await RpcConnection.connect(
-                node.address,
-                hello_with(secret, self.cluster, self._agent),
-                timeout_s=CONNECT_TIMEOUT_S,
-                queue_s=QUEUE_S * self._rng.uniform(0.7, 1.0),
-                shard=shard,
-                tls=self.tls,
-                on_close=partial(self._ended, secret),
-            )
-        except TokenRefused as error:
-            if not self.cluster:  # the node may be of another cluster
-                raise
-            if error.remedy is not Remedy.NEW_CERTIFICATE:
-                raise credential.note(secret, error) from None
-            if is_reread:
-                raise credential.refuse(secret, error) from None
-            await self._read_certificate()
-            return await self._connect(node, shard, is_reread=True)
-        credential.add(connection)
-        return connection
-
-    def _ended(self, secret: bytes, error: NokvError) -> None:
-        self.credential.note(secret, error)
-        self._changed.set()
-
-    def _open_all(self, nodes: Sequence[Node]) -> None:
-        """Begin to open the missing connections, except to nodes that have just failed."""
-        now_s = asyncio.get_running_loop().time()
-        for node in () if self._closed or self.credential.is_refused else nodes:
-            if node.live is None and node.opening is None and node.rest_until_s <= now_s:
-                self._begin_opening(node)
-
-    def _begin_opening(self, node: Node) -> asyncio.Task[RpcConnection]:
-        task = asyncio.get_running_loop().create_task(
-            self._open(node), name=f"nokv-connect-{node.address}"
-        )
-        self._used = [
-            one
-            for one in self._used
-            if one is not node and (one.live or one.opening or one.checking)
-        ] + [node]
-        node.opening = task
-        task.add_done_callback(lambda done: _forget(node, done))
-        return task
-
-    async def _open(self, node: Node) -> RpcConnection:
-        try:
-            connection = await self._connect(node, self.shard)
-        except NokvError as error:
-            if isinstance(error, WrongCluster) and self.volume is not None and not node.refusal:
-                advice = "connect or mount again to use that one"
-                log.warning("another cluster answers at %s: %s", node.address, advice)
-            is_up = isinstance(error, _REFUSALS) or error.hint == CLIENT_HINT
-            node.refusal = error if is_up or error.remedy is Remedy.CLOSE_FILES else None
-            self._rest(node)
-            if not isinstance(error.__context__, ConnectionRefusedError):  # else the node is down
-                await self._read_certificate()
-            raise
-        node.refusal = None
+    def _opened(self, node: Node, connection: RpcConnection) -> None:
         reply = connection.hello
-        if self.cluster and reply.cluster != self.cluster:
-            await connection.close()
-            message = f"{node.address} belongs to cluster {reply.cluster}, not {self.cluster}"
-            raise WrongCluster(message, hint="give the addresses of one cluster only")
-        self.cluster = reply.cluster
         self.caller, self.token_end_ns = reply.caller, reply.token_end_ns
         self.token_clients = reply.token_clients
-        node.connection = connection
-        node.failures = 0
-        node.rest_until_s = 0.0
-        self._nodes.answered(node, reply.node)
         self._take_hello(reply)
         connection.on_silence = partial(self._suspect, node, connection)
         connection.on_news = partial(self._take_news, connection)
         self._take_news(connection)
         if self.is_lazy and self._watch is None:
             self._watch = asyncio.create_task(self._stay_connected(), name="nokv-router-watch")
-        return connection
 
     def _take_hello(self, reply: HelloReply) -> None:
         self.volume = self.volume or reply.volume
@@ -477,17 +369,6 @@ class Router:
             members = {0, *(one.node for one in news.nodes)}
             self._has_lost_member |= any(node.number not in members for node in self._nodes)
             self._changed.set()
-
-    async def _read_certificate(self) -> None:
-        """Take over a renewed certificate or authority, because mounts outlive both."""
-        if self._renew_tls is None or self.volume is None:
-            return
-        try:
-            self.credential.tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
-        except ConfigError as error:
-            if str(error) != self._tls_problem:
-                log.warning("the nodes may refuse this client: %s", error)
-            self._tls_problem = str(error)
 
     def _take_format(self, number: int) -> None:
         """Note the state format that a node reports, which all members support then."""
@@ -507,56 +388,6 @@ class Router:
                 self._leader = None
             if node.live is not None:
                 node.live.abort()
-
-    def _rest(self, node: Node) -> None:
-        node.failures += 1
-        now = asyncio.get_running_loop().time()
-        node.rest_until_s = now + backoff_s(node.failures + 2, self._rng)
-
-    async def _connect_one(self, timeout_s: float) -> dict[str, NokvError]:
-        """Try random nodes, a majority at most, until one knows its volume. Return errors."""
-        tasks: dict[Node, asyncio.Task[RpcConnection]] = {}
-
-        async def wait(steps: int, step_s: float) -> None:
-            for _ in range(steps):
-                waiting = [task for task in tasks.values() if not task.done()]
-                if self.volume is None and waiting:
-                    await asyncio.wait(waiting, timeout=step_s, return_when=asyncio.FIRST_COMPLETED)
-
-        self.check_token()
-        head_start_s = min(HEAD_START_S, timeout_s / 4)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                for node in self._order(None):
-                    opening = sum(bool(one.opening) for one in self._nodes)
-                    may_open = node.opening or 2 * opening <= len(self.nodes)
-                    if self.volume is None and node.live is None and may_open:
-                        tasks[node] = node.opening or self._begin_opening(node)
-                        await wait(HEAD_START_STEPS, head_start_s / HEAD_START_STEPS)
-                await wait(1, CONNECT_TIMEOUT_S)
-        if self.volume is not None:
-            self._home = next((node for node in tasks if node.live), None)
-            await self._drop_attempts(head_start_s)
-        errors = {}
-        for node, task in tasks.items():
-            try:
-                if task.done() and not task.cancelled():
-                    task.result()
-            except NokvError as error:
-                errors[node.address] = error
-        return errors
-
-    async def _drop_attempts(self, wait_s: float) -> None:
-        """Give up the slower nodes. Try the addresses that the cluster does not advertise instead.
-
-        They may be the only way to their nodes, for example through tunnels.
-        """
-        self._open_all([node for node in self._nodes if not node.number])
-        for node in self._nodes:
-            if node.number and node.opening is not None:
-                node.opening.cancel()
-        if tasks := [node.opening for node in self._nodes if node.opening is not None]:
-            await asyncio.wait(tasks, timeout=wait_s)
 
     async def _ask_for_volume(self) -> None:
         """Ask nodes for the volume record that did not have it when they were connected."""
@@ -623,7 +454,7 @@ class Router:
         live = self.leader
         if live is not None:
             return live
-        self.check_token()
+        self.credential.check()
         if self._finding is None:
             self._finding = asyncio.get_running_loop().create_task(
                 self._find_forever(), name="nokv-find-leader"
@@ -649,14 +480,13 @@ class Router:
 
     def _found(self, task: asyncio.Task[None]) -> None:
         self._finding = None
-        if not task.cancelled() and task.exception() is None and self.on_leader is not None:
-            self.on_leader()
+        retrieve_error(task)
 
     async def _find_forever(self) -> None:
         began = asyncio.get_running_loop().time()
         attempt, wait_s = 0, CONNECT_TIMEOUT_S
         while True:
-            self.check_token()
+            self.credential.check()
             if self._leader is None:
                 self._leader = await self._ask_for_leader() or self._leader
             if self._leader is not None:
@@ -769,7 +599,7 @@ class Router:
     async def any_status(self) -> StatusReply | None:
         """Return the status of a node, if possible without a new connection; None if it fails."""
         return await self._status(
-            self._leader if self._leader and self.leader else self._order(None)[0]
+            self._leader if self._leader and self.leader else self.connections.order()[0]
         )
 
     async def leader_status(self, timeout_s: float) -> StatusReply:
@@ -821,7 +651,7 @@ class Router:
         elif first is not None and first.live is None:
             self._follower_reads += 1
             if not self._follower_reads % FOLLOWER_READS:
-                self._open_all([first])
+                self.connections.open_all([first])
         if first is None or first.live is None:
             first = self._home
         best = first.live if first is not None and not first.is_silent else None
@@ -835,7 +665,7 @@ class Router:
             if best is None or live.load < best.load:
                 best = live
         if best is not None and best.load == SPREAD_CALLS:
-            self._open_all(self.nodes)
+            self.connections.open_all(self.nodes)
         return best
 
     async def query(self, query: Query, timeout_s: float, node: Node | None = None) -> QueryReply:
@@ -892,7 +722,7 @@ class Router:
         if failed is not None and error is not None:
             reasons[failed.address] = error.message
         while True:
-            for node in self._order(failed) if only is None else (only,):
+            for node in self.connections.order(failed) if only is None else (only,):
                 left_s = end - loop.time()
                 if left_s <= 0:
                     raise in_shard(self.shard, _no_answer(reasons))
@@ -900,7 +730,7 @@ class Router:
                     reply = await self._query_in_turn(node, query, end)
                 except PASSING as passed:
                     reasons[node.address] = passed.message
-                    self._rest(node)
+                    self.connections.rest(node)
                 except TimeoutError:
                     late = (
                         "the nodes are overloaded"
@@ -908,7 +738,7 @@ class Router:
                         else "no connection in time"
                     )
                     reasons.setdefault(node.address, late)
-                    self._rest(node)
+                    self.connections.rest(node)
                 else:
                     node.failures = 0
                     if reasons and only is None:
@@ -945,17 +775,6 @@ class Router:
         self.throttle.answered(sent_s)
         return reply
 
-    def _order(self, failed: RpcConnection | None) -> list[Node]:
-        """Return the nodes in the order to try them: connected ones first, failed ones last."""
-        now = asyncio.get_running_loop().time()
-
-        def rank(node: Node) -> tuple[bool, bool, bool, float]:
-            just_failed = failed is not None and node.connection is failed
-            resting = node.rest_until_s > now or node.is_silent
-            return just_failed, resting, node.live is None, self._rng.random()
-
-        return sorted(self._nodes, key=rank)
-
     # ------------------------------------------------------------ liveness
 
     async def _stay_connected(self) -> None:
@@ -976,7 +795,7 @@ class Router:
                         while any(node.live for node in self._nodes) and not self._has_lost_member:
                             self._changed.clear()
                             await self._changed.wait()
-                self._open_all(self._missing())
+                self.connections.open_all(self._missing())
             else:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(due_s):
@@ -989,7 +808,7 @@ class Router:
             return [
                 one for one in nodes if one.live is None and (self._wants_all or not one.number)
             ]
-        return [one for one in nodes if one.opening] or self._order(None)[:1]
+        return [one for one in nodes if one.opening] or self.connections.order()[:1]
 
     async def _ask_for_members(self) -> None:
         """Refresh the list of members. Only the leader's list removes any."""
@@ -1001,7 +820,7 @@ class Router:
             self._leader = self._leader if self.leader else found
 
     def _suspect(self, node: Node, connection: RpcConnection) -> None:
-        if node.checking is None and not self._closed:
+        if node.checking is None and not self.connections.is_closed:
             node.checking = asyncio.create_task(self._check(node, connection), name="nokv-ping")
 
     async def _check(self, node: Node, connection: RpcConnection) -> None:
@@ -1009,7 +828,7 @@ class Router:
         try:
             if await self._is_dead(node, connection):
                 log.info("%s answers no ping: reconnecting", node.address)
-                self._rest(node)
+                self.connections.rest(node)
                 self.doubt(connection, Unavailable(f"{node.address} does not answer"))
                 connection.abort()
         finally:
@@ -1030,7 +849,9 @@ class Router:
             if not await is_silent():
                 return False
             node.is_silent = True
-            other = next((one for one in self._order(None) if one.number != node.number), None)
+            other = next(
+                (one for one in self.connections.order() if one.number != node.number), None
+            )
             if other is not None and (status := await self._status(other)) and await is_silent():
                 if status.leader != node.number:
                     return True
@@ -1042,11 +863,3 @@ def _no_answer(reasons: Mapping[str, str]) -> Unavailable:
     """Return the error for a read that no node answered, with each node's reason."""
     details = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
     return Unavailable(f"no node answered the read in time: {details or 'no node is connected'}")
-
-
-def _forget(node: Node, task: asyncio.Task[RpcConnection]) -> None:
-    """Clear a finished connection attempt. Retrieve its error so that asyncio does not log it."""
-    if node.opening is task:
-        node.opening = None
-    if not task.cancelled():
-        task.exception()

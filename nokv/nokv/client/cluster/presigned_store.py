@@ -18,7 +18,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from nokv.client.cluster.node_routing import HEAD_START_STEPS, PASSING, READ_ATTEMPT_S, Router
+from nokv.client.cluster.connections import HEAD_START_STEPS
+from nokv.client.cluster.node_routing import PASSING, READ_ATTEMPT_S, Router
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.signed_batches import Batches
 from nokv.concurrency.tasks import retrieve_error
@@ -121,7 +122,7 @@ class SignerLink:
                 self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)
             reply = await connection.call(body, timeout_s=timeout_s)
         except _PASSING as error:
-            self._router.check_token()
+            self._router.credential.check()
             if isinstance(error, NotLeader) and connection is not None and not connection.closed:
                 self._needs_leader = True
                 self._router.doubt_leader()

@@ -18,10 +18,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import AGAIN, CommandStream
 from nokv.client.cluster.lock_waits import LockWaits
-from nokv.client.cluster.node_routing import Router, backoff_s
+from nokv.client.cluster.node_routing import Router
 from nokv.client.cluster.read_versions import ReadVersions
 from nokv.client.cluster.upload_numbers import UploadNumbers
 from nokv.errors import (
@@ -165,7 +166,7 @@ class Session:
             SessionExpired: it has ended.
             TokenRefused: the client's token has.
         """
-        self._router.check_token()
+        self._router.credential.check()
         if not self.valid:
             message = f"session {self.id:x} has ended"
             raise SessionExpired(

@@ -45,7 +45,7 @@ async def greeted(
 ) -> AsyncIterator[Router]:
     """Yield new connections to shard 0. Only a hello reports when a token expires."""
     made = router.beside(0)
-    made.credential, credential.tls = credential, router.tls
+    made.connections.credential, credential.tls = credential, router.tls
     try:
         await made.start(timeout_s)
         yield made

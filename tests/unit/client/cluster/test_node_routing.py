@@ -9,8 +9,10 @@ import pytest
 from tests.unit.client.loopback import CLUSTER, Cluster, Node, client, cluster
 
 from nokv.client import AsyncClient, ClientConfig, connect
-from nokv.client.cluster import node_routing, nodes
-from nokv.client.cluster.node_routing import Router, backoff_s, parse_cluster
+from nokv.client.cluster import backoff, connections, node_routing, nodes
+from nokv.client.cluster.backoff import backoff_s
+from nokv.client.cluster.connections import Connections
+from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.nodes import Nodes
 from nokv.errors import (
     ConfigError,
@@ -55,7 +57,7 @@ def test_the_environment_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> N
 def test_backoff_is_bounded_and_starts_at_once() -> None:
     rng = random.Random(1)
     assert backoff_s(0, rng) == 0
-    assert all(backoff_s(attempt, rng) <= node_routing.BACKOFF_MAX_S for attempt in range(1, 100))
+    assert all(backoff_s(attempt, rng) <= backoff.BACKOFF_MAX_S for attempt in range(1, 100))
 
 
 def test_one_known_node_leads_to_all() -> None:
@@ -373,7 +375,7 @@ def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
 
 
 def test_readers_of_a_snapshot_use_one_random_node_each(monkeypatch) -> None:
-    monkeypatch.setattr(node_routing, "HEAD_START_S", 60)
+    monkeypatch.setattr(connections, "HEAD_START_S", 60)
 
     async def main() -> None:
         async with client() as (running, fs):
@@ -466,20 +468,20 @@ def test_a_reader_of_a_snapshot_leaves_a_node_that_cannot_answer() -> None:
 
 
 def test_a_client_starts_although_two_of_five_nodes_hang(monkeypatch) -> None:
-    monkeypatch.setattr(node_routing, "HEAD_START_S", 0.01)
-    real, hanging = Router._connect, []
+    monkeypatch.setattr(connections, "HEAD_START_S", 0.01)
+    real, hanging = Connections._connect, []
 
-    async def hang_twice(router: Router, node: nodes.Node, shard: int) -> RpcConnection:
+    async def hang_twice(own: Connections, node: nodes.Node, shard: int) -> RpcConnection:
         if len(hanging) < 2:
             hanging.append(node)
             await asyncio.Event().wait()
-        return await real(router, node, shard)
+        return await real(own, node, shard)
 
     async def main() -> None:
         async with cluster(5) as running, running.connect(config=ClientConfig(deadline_s=10)) as fs:
             assert await fs.exists("/")
 
-    monkeypatch.setattr(Router, "_connect", hang_twice)
+    monkeypatch.setattr(Connections, "_connect", hang_twice)
     asyncio.run(main())
 
 
