@@ -279,27 +279,17 @@ def test_the_client_trusts_the_node_s_authorities_also_through_a_proxy(
         asyncio.run(run(server))
 
 
-def test_large_ranges_bypass_aiohttp_unless_the_answer_is_unusual() -> None:
-    data, odd = hashlib.shake_128(b"").digest(1 << 21), list[Answer]()
-    cut = Answer(206, b"cut", {"Content-Length": str(len(data) - 1)})
+def test_a_large_range_arrives_whole() -> None:
+    data = hashlib.shake_128(b"").digest(1 << 21)
 
     async def run() -> None:
-        http = HttpClient(server.url)
-
-        async def bypasses() -> bool:
-            headers = {"host": "a", "range": f"bytes=1-{len(data) - 1}"}
-            answer = await http.send("GET", f"{server.url}/bucket/a", headers)
-            assert answer.is_range_of(len(data))
-            assert bytes(answer.body) == data[1:]
-            return "user-agent" not in server.seen[-1].headers
-
-        assert [await bypasses() for _ in range(3)] == [False, True, True]
-        for one in error(503, "SlowDown"), Answer(200, data[:-1]), Answer(206, b"short"), cut:
-            odd.append(one)
-            assert [await bypasses() for _ in range(2)] == [False, True]
+        http, headers = HttpClient(server.url), {"host": "a", "range": f"bytes=1-{len(data) - 1}"}
+        answer = await http.send("GET", f"{server.url}/bucket/a", headers)
+        assert answer.is_range_of(len(data))
+        assert bytes(answer.body) == data[1:]
         await http.close()
 
-    with s3_mock(lambda _: odd.pop() if odd else None) as server:
+    with s3_mock() as server:
         server.buckets["bucket"]["a"] = data
         asyncio.run(run())
 

@@ -16,7 +16,6 @@ from aiohttp.abc import AbstractStreamWriter
 from yarl import URL
 
 from nokv.objects.interface import OBJECT_BYTES_MAX, Data
-from nokv.objects.s3.plain_http_reads import PlainRanges
 from nokv.objects.s3.settings import proxy_for, tls_context
 
 CONNECT_TIMEOUT_S: Final = 3.0
@@ -115,8 +114,6 @@ class HttpClient:
         self._tls = tls_context(authorities) if url.startswith("https:") else None
         self._proxy_for = lru_cache(proxy_for if uses_proxy else lambda _: "")
         self._buffers = _Buffers()
-        self._plain: dict[str, PlainRanges] = {}
-        """By origin, once aiohttp has received a large range from there without TLS or proxy."""
 
     async def send(
         self,
@@ -144,12 +141,6 @@ class HttpClient:
         )
         address = URL(url, encoded=True)
         origin = f"{address.scheme}://{address.raw_authority}"
-        proxy, wanted = self._proxy_for(origin), _range_bytes(headers)
-        is_plain = wanted >= REUSED_BYTES_MIN and address.scheme == "http" and not proxy
-        if is_plain and (plain := self._plain.get(origin)):
-            if found := await plain.get(address, headers, body := self._buffers.take(wanted)):
-                return Answer(206, found, body)
-            self._plain.pop(origin, plain).close()
         if self._session.closed:
             message = "the client is closed"
             raise ConnectionError(message)
@@ -159,12 +150,9 @@ class HttpClient:
                 address,
                 headers=[(name.lower(), value) for name, value in headers.items()],
                 data=data if isinstance(data, AsyncIterator) else _Body(data) if data else None,
-                proxy=proxy or None,
+                proxy=self._proxy_for(origin) or None,
                 allow_redirects=False,
             ) as answer:
-                if is_plain and answer.connection and (transport := answer.connection.transport):
-                    peer = transport.get_extra_info("peername")
-                    self._plain.setdefault(origin, PlainRanges(peer, CONNECT_TIMEOUT_S))
                 if unsized:
                     return Answer(answer.status, answer.headers, await _read_start(answer))
                 length, filled = answer.content_length or 0, 0
@@ -185,8 +173,6 @@ class HttpClient:
 
     async def close(self) -> None:
         """Close the connections."""
-        for plain in self._plain.values():
-            plain.close()
         if self._session is not None:
             await self._session.close()
 
@@ -196,9 +182,3 @@ async def _read_start(answer: aiohttp.ClientResponse) -> bytes:
         return await answer.content.readexactly(OBJECT_BYTES_MAX)
     except asyncio.IncompleteReadError as end:
         return end.partial
-
-
-def _range_bytes(headers: Mapping[str, str]) -> int:
-    """Return the length of the range that a request asks for; 0 if it has no closed one."""
-    first, _, last = headers.get("range", "").removeprefix("bytes=").partition("-")
-    return int(last) - int(first) + 1 if first and last else 0

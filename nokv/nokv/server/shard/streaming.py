@@ -1,6 +1,6 @@
 """The shard's part of continuous backup: decides when shipping is due, and serves log and images.
 
-The worker does all that touches the bucket (`worker/continuous_backup.py`), so no commit waits for it.
+Only the worker uses the bucket (`worker/continuous_backup.py`), so no commit waits for it.
 """
 
 from __future__ import annotations
