@@ -84,7 +84,7 @@ from nokv.client.watch import Watch
 # Reviews.
 from nokv.client.versions.merging.expectations import DIGITS
 from nokv.client.versions.merging.results import GitRepository
-from nokv.client.versions.review.lines import Hunk, hunks, split_lines
+from nokv.client.versions.review.lines import Hunk, hunks, split_lines, unified_hunks
 from nokv.client.versions.review.order import Ordered, in_review_order
 from nokv.client.versions.review.patch import Omitted, patch
 from nokv.client.versions.trees import Tree, is_directory

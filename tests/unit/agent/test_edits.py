@@ -260,6 +260,13 @@ def test_a_diff_counts_lines_and_shows_bytes_as_diff_does() -> None:
     ]
 
 
+def test_a_diff_of_a_long_file_has_only_the_changes() -> None:
+    text = b"".join(b"%d\n" % number for number in range(30_000))
+    found = unified("/f", text, text.replace(b"\n25000\n", b"\nnew\n")).splitlines()
+    assert [line for line in found[2:] if line[0] in "+-"] == ["-25000", "+new"]
+    assert not unified("/f", text, text)
+
+
 def test_an_edit_needs_exactly_one_match() -> None:
     async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
         made = await edits.write("/a/f", "aaa\nb\r\nc\n")

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
-import io
-import os
 import re
 from typing import Final
 
 from nokv.agent.text.charsets import escaped, is_utf8, narrowed, wide_encoding
 from nokv.agent.text.lines import is_binary
-from nokv.errors import FileTooLarge, InvalidArgument
-
-DIFF_LINES_MAX: Final = 20_000
-"""Most lines that are compared, because the time grows faster than their number."""
-
-_NO_NEWLINE: Final = b"\n\\ No newline at end of file\n"
+from nokv.client.inner import decode_name, encode_name, unified_hunks
+from nokv.errors import InvalidArgument
 
 ESCAPE: Final = re.compile(rb"\\x([89a-f][0-9a-f])")
 """A byte that is not UTF-8, as answers show it."""
@@ -93,20 +86,11 @@ def replace_once(data: bytes, old: str, new: str) -> bytes:
 
 
 def unified(path: str, before: bytes, after: bytes) -> str:
-    """Return a unified diff; of binary files only the sizes.
-
-    Raises:
-        FileTooLarge: one of them has more than DIFF_LINES_MAX lines.
-    """
+    """Return a unified diff; of binary files only the sizes."""
     both = narrowed(before), narrowed(after)
     if any(b"\0" in text for text in both):
         return f"binary: {len(before)} bytes before, {len(after)} now\n"
-    if before != after and both[0] == both[1]:
-        return "only the encoding differs\n"
-    old, new = (io.BytesIO(text).readlines() for text in both)
-    if max(len(old), len(new)) > DIFF_LINES_MAX:
-        message = f"{path} has {max(len(old), len(new))} lines; the limit is {DIFF_LINES_MAX}"
-        raise FileTooLarge(message, hint="read the parts that matter")
-    rows = difflib.diff_bytes(difflib.unified_diff, old, new, b"before", os.fsencode(path))
-    ended = (row if row.endswith(b"\n") else row + _NO_NEWLINE for row in rows)
-    return escaped(b"".join(ended))
+    if both[0] == both[1]:
+        return "" if before == after else "only the encoding differs\n"
+    changes = unified_hunks(*map(decode_name, both))
+    return escaped(encode_name(f"--- before\n+++ {path}\n{changes}"))

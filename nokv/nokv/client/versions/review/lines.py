@@ -16,6 +16,9 @@ from typing import Final, NamedTuple
 CONTEXT: Final = 3
 """Unchanged lines around a change."""
 
+MATCH_S: Final = 10.0
+"""Time to match the lines of one file."""
+
 SEARCHED_LINES_MAX: Final = 1000
 """Lines in which difflib looks for a match, where no line is unique."""
 
@@ -31,6 +34,22 @@ class Hunk(NamedTuple):
 def split_lines(text: str) -> list[str]:
     """Return lines with their ends. As in git, only a line feed ends a line."""
     return re.findall(r".*\n|.+", text)
+
+
+def unified_hunks(old: str, new: str) -> str:
+    """Return a unified diff without the two lines that name the files."""
+    lines = _marked_lines(split_lines(old), split_lines(new))
+    return "".join(
+        one if one[-1] == "\n" else f"{one}\n\\ No newline at end of file\n" for one in lines
+    )
+
+
+def _marked_lines(a: list[str], b: list[str]) -> Iterator[str]:
+    for hunk in hunks(a, b, MATCH_S):
+        yield f"{hunk.header}\n"
+        for tag, i, i_end, j, j_end in hunk.parts:
+            yield from ((" " if tag == "equal" else "-") + line for line in a[i:i_end])
+            yield from (f"+{line}" for line in b[j:j_end] if tag != "equal")
 
 
 def hunks(old: list[str], new: list[str], limit_s: float) -> Iterator[Hunk]:

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.diff import ROWS_MAX, Difference
 from nokv.client.versions.git.layout import is_setting_of_tree
-from nokv.client.versions.review.lines import hunks, split_lines
+from nokv.client.versions.review.lines import unified_hunks
 from nokv.client.versions.trees import COMPARED_BYTES_MAX, Tree, ancestors, is_directory
 from nokv.errors import Remedy, ResultTooLarge
 from nokv.types.diffs import Seen
 from nokv.types.display import is_visible, size
 from nokv.types.values import FileType
-
-MATCH_S: Final = 10.0
-"""Time to match the lines of one file."""
 
 _OF_GIT: Final = re.compile(r"(?is)(?:.*?[/\\])??(?:\.git|git~1)[. ]*(?=[/\\:]|\Z)")
 """The beginning of a path that git refuses, because some filesystem would read it as `.git`."""
@@ -178,17 +175,8 @@ def _section(origin: str, path: str, was: Seen | None, now: Seen | None, a: str,
         lines += [f"rename from {_quoted(origin)}\n", f"rename to {_quoted(path)}\n"]
     if a != b:
         lines += [f"--- {left if was else '/dev/null'}\n", f"+++ {right if now else '/dev/null'}\n"]
-        for line in _lines(split_lines(a), split_lines(b)):
-            lines.append(line if line[-1] == "\n" else f"{line}\n\\ No newline at end of file\n")
+        lines.append(unified_hunks(a, b))
     return "".join([f"diff --git {left} {right}\n", *lines]) if lines else ""
-
-
-def _lines(a: list[str], b: list[str]) -> Iterator[str]:
-    for hunk in hunks(a, b, MATCH_S):
-        yield f"{hunk.header}\n"
-        for tag, i, i_end, j, j_end in hunk.parts:
-            yield from ((" " if tag == "equal" else "-") + line for line in a[i:i_end])
-            yield from (f"+{line}" for line in b[j:j_end] if tag != "equal")
 
 
 def _mode(seen: Seen) -> str:
