@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import queue
 import select
@@ -11,14 +10,13 @@ import signal
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from nokv.mounts import abort, pidfd_open
+from nokv.parent_death import set_parent_death_signal
 
 K = TypeVar("K", bound=Hashable)
 """A node id, or that of a directory with a name in it."""
-
-PR_SET_PDEATHSIG: Final = 1
 
 
 class Notifier(Generic[K]):
@@ -107,7 +105,7 @@ def _abort_after(parent: int, ended: int, directory: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     os.closerange(0, ended)
     os.closerange(ended + 1, os.sysconf("SC_OPEN_MAX"))
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
+    set_parent_death_signal(signal.SIGUSR1)
     if os.getppid() == parent:
         signal.sigwait({signal.SIGUSR1})
     mounted = os.open(directory, os.O_PATH)

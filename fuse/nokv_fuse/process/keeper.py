@@ -293,9 +293,9 @@ class Keeper:
 
     def _become_successor(self, channel: int, peer: int) -> None:
         try:
-            ctypes.CDLL(None).prctl(
-                PR_SET_PDEATHSIG, signal.SIGKILL
-            )  # until it has its `KeeperChannel`
+            # Until it has its `KeeperChannel`. This file cannot import `nokv.parent_death`.
+            if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL):
+                raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
             errors = -1
             if peer >= 0:
                 errors = os.dup(2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import re
 import select
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from nokv.mounts import Made
+from nokv.parent_death import set_parent_death_signal
 from nokv_fuse.process import keeper
 
 SEARCHED: Final = re.compile(r"LD_|PYTHON|.*SSL|.*PATH$")
@@ -37,7 +37,7 @@ class KeeperChannel:
         self._channel = channel
         self._directory = directory
         # A stopped process would not notice the end of its keeper.
-        ctypes.CDLL(None).prctl(keeper.PR_SET_PDEATHSIG, signal.SIGCONT)
+        set_parent_death_signal(signal.SIGCONT)
         threading.Thread(target=self._end_with_keeper, name="link", daemon=True).start()
 
     def _end_with_keeper(self) -> None:

@@ -20,13 +20,13 @@ from typing import Final, NoReturn
 
 from nokv import mounts
 from nokv.errors import ConfigError, NokvError
+from nokv.parent_death import set_parent_death_signal
 from nokv_fuse.process import user_servers
 
 CLONE_NEWNS: Final = 0x00020000
 CLONE_NEWUSER: Final = 0x10000000
 MS_REC: Final = 1 << 14
 MS_SLAVE: Final = 1 << 19
-PR_SET_PDEATHSIG: Final = 1
 SCM_MAX_FD: Final = 253
 
 NOT_EXECUTABLE: Final = 126
@@ -118,7 +118,7 @@ class Program:
         try:
             # Signals of the terminal are for the program. The supervisor only learns of ends.
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
+            set_parent_death_signal(signal.SIGUSR1)
             try:
                 folders = self._server_folders()  # now, because the mount does not answer yet
                 made = self._mount(source, flags)

@@ -6,7 +6,6 @@ It never sends an error to the kernel. It returns a job that it cannot answer wi
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 import os
 import signal
@@ -35,6 +34,7 @@ from nokv.objects.stores.memory import MemoryStore
 from nokv.objects.stores.open import as_reached, open_store
 from nokv.objects.transfer.read import Chunks, PackedBody, Reader, Shared
 from nokv.objects.volume_marker import await_volume
+from nokv.parent_death import set_parent_death_signal
 from nokv.types.values import StoredChunk, StoredExtent
 from nokv_fuse.files.memory import reuse_blocks
 from nokv_fuse.kernel.protocol import encode_reply
@@ -50,7 +50,6 @@ JOB_S: Final = 5.0
 RECENT_BYTES: Final = 4 << 20
 """Cache for the last samples, because the kernel may ask for one in several parts."""
 
-PR_SET_PDEATHSIG: Final = 1
 
 _encode: Final = msgpack.Encoder().encode
 _decode: Final = msgpack.Decoder(list[Job]).decode
@@ -238,7 +237,7 @@ async def _main(server: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    set_parent_death_signal(signal.SIGKILL)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: a reader: %(message)s")
     reuse_blocks()
     uvloop.run(_main(socket.socket(fileno=int(sys.argv[2]))))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import signal
 import socket
@@ -12,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nokv.errors import UsageError
-from nokv_fuse.process.mount_namespace import PR_SET_PDEATHSIG
+from nokv.parent_death import set_parent_death_signal
 from nokv_fuse.sandbox.grants import Published
 from nokv_fuse.sandbox.proxy import Proxy, connect_first
 
@@ -35,7 +34,7 @@ def start_relay(listeners: Mapping[socket.socket, int]) -> None:
     if not listeners or os.fork():
         return
     try:
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        set_parent_death_signal(signal.SIGKILL)
         kept = {0, 1, 2, *(one.fileno() for one in listeners)}
         for fd in {int(one.name) for one in Path("/proc/self/fd").iterdir()} - kept:
             with suppress(OSError):  # the descriptor of the listing

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
-from typing import Final
 
 import msgspec
 
+from nokv.parent_death import set_parent_death_signal
 from nokv.server.config import NodeConfig
-
-_PR_SET_PDEATHSIG: Final = 1
-"""From linux/prctl.h; see prctl(2)."""
 
 
 class ProcessSpec(msgspec.Struct, frozen=True):
@@ -39,8 +35,6 @@ def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     """
     if not sys.platform.startswith("linux"):
         return
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
+    set_parent_death_signal(number)
     if os.getppid() != parent:
         os._exit(1)

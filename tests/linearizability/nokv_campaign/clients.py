@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import random
 import select
@@ -24,6 +23,7 @@ import msgspec
 
 import nokv
 from nokv.errors import NokvError
+from nokv.parent_death import set_parent_death_signal
 from nokv_campaign.environments import of_machine
 from nokv_campaign.mounts import Mount
 from nokv_campaign.record import PROCESSES, Client, Recorder
@@ -42,7 +42,6 @@ STOP_S: Final = 180.0
 """For the last step of a client, which may be a whole training job on a busy machine."""
 SECRET: Final = "CAMPAIGN_SECRET"
 """The variable that passes the admin secret to a client, if its workload needs it."""
-PR_SET_PDEATHSIG: Final = 1
 
 
 class Spec(msgspec.Struct, frozen=True):
@@ -237,8 +236,7 @@ async def _work(spec: Spec) -> None:
 
 def _die_with_parent() -> None:
     """Let the kernel kill this process when its parent ends, even if it is suspended then."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    set_parent_death_signal(signal.SIGKILL)
     if select.select([sys.stdin], [], [], 0)[0]:  # it has ended already, or has stopped its clients
         sys.exit()
 

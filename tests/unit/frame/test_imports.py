@@ -20,6 +20,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv._signals": set(),
     "nokv.concurrency": {"nokv.errors"},
     "nokv.paging": set(),
+    "nokv.parent_death": set(),
     "nokv.progress": set(),
     "nokv.times": {"nokv.types"},
     "nokv.types": set(),
@@ -55,7 +56,13 @@ ARROWS: dict[str, set[str]] = {
     "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
-    | {"nokv.concurrency", "nokv.default_cache", "nokv.mounts", "nokv.toml_file"},
+    | {
+        "nokv.concurrency",
+        "nokv.default_cache",
+        "nokv.mounts",
+        "nokv.parent_death",
+        "nokv.toml_file",
+    },
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
     | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
@@ -69,7 +76,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.server": VOCABULARY
     | {"nokv._guard", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
     | {"nokv._signals", "nokv.concurrency", "nokv_replication", "nokv.backup", "nokv.monitoring"}
-    | {"nokv.toml_file"},
+    | {"nokv.parent_death", "nokv.toml_file"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
