@@ -17,6 +17,14 @@ def retrieve_error(task: asyncio.Future[Any]) -> None:
         task.exception()
 
 
+async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
+    """Cancel tasks, wait until they have ended, and ignore their errors."""
+    for task in tasks:
+        task.add_done_callback(retrieve_error)
+    if running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running)
+
+
 @asynccontextmanager
 async def all_or_none() -> AsyncIterator[asyncio.TaskGroup]:
     """Yield a task group that raises its first error itself, instead of a group of errors."""

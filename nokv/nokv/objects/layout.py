@@ -83,12 +83,17 @@ def format_name(name: ObjectName) -> str:
     Raises:
         InvalidArgument: a part does not fit into its field.
     """
-    volume, shard, session, upload, chunk, block, piece = name
-    owner = f"{volume}/{shard:04x}-{session:016x}"
-    text = f"blocks/{owner}/{upload:016x}/{chunk:08x}/{block:04x}.{piece:04x}"
+    text = f"blocks/{name.volume}/{name_in_volume(*name[1:])}"
     if _OBJECT.fullmatch(text) is None:
         raise InvalidArgument(f"invalid object name: {name}")
     return text
+
+
+def name_in_volume(
+    shard: int, session: int, upload: int, chunk: int, block: int, piece: int
+) -> str:
+    """Return the part of an object's name that follows the volume. It checks nothing."""
+    return f"{shard:04x}-{session:016x}/{upload:016x}/{chunk:08x}/{block:04x}.{piece:04x}"
 
 
 def parse_name(text: str) -> ObjectName:

@@ -14,10 +14,12 @@ import hashlib
 import hmac
 import struct
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.objects.layout import name_in_volume
 from nokv.types.sources import ForeignObject, decode_foreign, encode_foreign
 from nokv.types.tokens import Ticket
 from nokv.types.values import FOREIGN, StoredChunk, StoredExtent, StoredObject
@@ -36,7 +38,7 @@ class Sealer:
 
     def key_of(self, token: int) -> bytes:
         """Return the key of a token's tickets, which the token must never learn."""
-        return hashlib.blake2b(b"%d" % token, key=self._key, digest_size=32, person=b"key").digest()
+        return _derive_key(self._key, token)
 
     def sealed(
         self, token: int, shard: int, chunk: StoredChunk, *, is_old: bool = False
@@ -92,10 +94,14 @@ class Sealer:
         return mac.digest()
 
 
+@lru_cache(maxsize=1024)
+def _derive_key(key: bytes, token: int) -> bytes:
+    return hashlib.blake2b(b"%d" % token, key=key, digest_size=32, person=b"key").digest()
+
+
 def seal_range(key: bytes, shard: int, found: StoredObject, offset: int, length: int) -> bytes:
     """Return the seal of a ticket, as `nokv/cache_server/access.js` checks it."""
-    upload = f"{shard:04x}-{found.session:016x}/{found.upload:016x}"
-    name = f"{upload}/{found.chunk:08x}/{found.block:04x}.{found.piece:04x}"
+    name = name_in_volume(shard, found.session, found.upload, found.chunk, found.block, found.piece)
     return hmac.digest(key, f"{name} {offset}:{length} {shape_of(found)}".encode(), "sha256")[:16]
 
 

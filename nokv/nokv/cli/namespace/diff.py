@@ -7,6 +7,7 @@ import posixpath
 import re
 import sys
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
@@ -18,6 +19,7 @@ from nokv.types.diffs import Changed, Seen
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
+    from nokv.client.inner import Tree
     from nokv.client.versions.diff import Difference
     from nokv.client.versions.private_copies import Run
 
@@ -94,7 +96,7 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
         if options.patch:
             rows = [_below(options.path, change) async for change in changes]
             new = options.right or (await fs.snapshots.get(options.left)).path_text
-            await _print_patch(fs, rows, options.left, new, options.left)
+            await _print_patch_between(fs, rows, options.left, new)
         else:
             async for change in changes:
                 totals.add(change)
@@ -131,34 +133,41 @@ def _below(top: str, change: Difference) -> Difference:
 
 async def print_patch_of_run(fs: AsyncClient, run: Run) -> None:
     """Print the changes in a private copy as a patch, with the sources first."""
-    from nokv.client.inner import by_folder, in_review_order, merge_warnings
+    from nokv.client.inner import Tree, by_folder, in_review_order, merge_warnings
 
     changes = [change async for change in fs.runs.diff(run.name)]
-    if run.checkout:  # nothing could bring the owner's .env back
-        sources, ignored, git = await in_review_order(fs, changes, run.snapshot, run.copy)
-        changes = [one for some in (sources, *git.values()) for one in some]
-        if names := by_folder(one.path for one in ignored):
-            output.note(f"not in the patch, because they are ignored: {output.shown(names)}")
+    target = run.snapshot if run.checkout else run.path
+    sources, ignored, git = await in_review_order(fs, changes, target, run.copy)
+    if run.checkout and ignored:  # nothing could bring the owner's .env back
+        names, ignored = by_folder(one.path for one in ignored), []
+        output.note(f"not in the patch, because they are ignored: {output.shown(names)}")
+    changes = [*chain(sources, ignored, *git.values())]
     for text in await merge_warnings(fs, changes, run.snapshot):
         output.warn(f"in the patch, {output.shown(text)}")
-    await _print_patch(fs, changes, run.snapshot, run.copy, run.path)
+    await _print_patch(changes, await Tree.of(fs, run.snapshot), await Tree.of(fs, run.copy))
 
 
-async def _print_patch(
-    fs: AsyncClient, changes: list[Difference], old: str, new: str, target: str
+async def _print_patch_between(
+    fs: AsyncClient, changes: list[Difference], old: str, new: str
 ) -> None:
-    """Print a patch, and name what it omits. The ignore rules of `target` decide the order."""
-    from nokv.client.inner import Omitted, Tree, in_review_order, patch
+    """Print the changes between two paths, snapshots or times, with the sources first."""
+    from nokv.client.inner import Tree, in_review_order
 
     trees = [
         await (Tree.of_time(fs, side, other) if side.startswith("@") else Tree.of(fs, side))
         for side, other in ((old, new), (new, old))
     ]
     if "@" in {old[0], new[0]}:
-        target = new = trees[0].path
-    sources, ignored, git = await in_review_order(fs, changes, target, new)
-    changes = [one for some in (sources, ignored, *git.values()) for one in some]
-    async for part in patch(changes, *trees):
+        old = new = trees[0].path
+    sources, ignored, git = await in_review_order(fs, changes, old, new)
+    await _print_patch([*chain(sources, ignored, *git.values())], *trees)
+
+
+async def _print_patch(changes: list[Difference], old: Tree, new: Tree) -> None:
+    """Print a patch, and name what it omits."""
+    from nokv.client.inner import Omitted, patch
+
+    async for part in patch(changes, old, new):
         if isinstance(part, Omitted):
             output.note(f"not in the patch: {part.path or '.'}: {part.reason}")
         elif sys.stdout.isatty():

@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import cancel_and_wait
 from nokv.types.limits import SUM_BYTES
 
 T = TypeVar("T")
@@ -63,10 +63,7 @@ class Hedging:
             durations.append(loop.time() - begun_s)
             return result
         finally:
-            for one in attempts:
-                one.add_done_callback(retrieve_error)
-            if running := [one for one in attempts if one.cancel()]:
-                await asyncio.wait(running)
+            await cancel_and_wait(*attempts)
 
     def _late_s(self, durations: deque[float], age_s: float) -> float:
         """Return the age at which a GET is repeated, or at which to ask again."""

@@ -19,7 +19,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import cancel_and_wait
 from nokv.errors import (
     NokvError,
     NoSpace,
@@ -87,7 +87,7 @@ class SharedCaches:
 
     async def close(self) -> None:
         """Close the connections."""
-        await _cancel(*self._probes.values())
+        await cancel_and_wait(*self._probes.values())
         await self._http.close()
 
     def _ranked(self, name: str) -> list[str]:
@@ -177,7 +177,7 @@ class SharedCaches:
                     raise TimeoutError
             return request.result()
         finally:
-            await _cancel(request)
+            await cancel_and_wait(request)
 
     async def _is_alive(self, address: str) -> bool:
         before, request = (
@@ -190,7 +190,7 @@ class SharedCaches:
                     break
             return self._answers[address] > before
         finally:
-            await _cancel(request)
+            await cancel_and_wait(request)
 
     async def _request(self, address: str, name: str, headers: dict[str, str]) -> Answer:
         pause_s = POLL_S
@@ -202,13 +202,6 @@ class SharedCaches:
                     return answer
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, POLL_MAX_S)
-
-
-async def _cancel(*tasks: asyncio.Task[object]) -> None:
-    for task in tasks:
-        task.add_done_callback(retrieve_error)
-    if running := [task for task in tasks if task.cancel()]:
-        await asyncio.wait(running)
 
 
 def _checked(answer: Answer, check: Check) -> Answer:
