@@ -24,7 +24,16 @@ def add_action(
     return parser
 
 
-def add_cluster(parser: argparse.ArgumentParser, default: str | None = argparse.SUPPRESS) -> None:
+def set_examples(parser: argparse.ArgumentParser, usage: str, *examples: tuple[str, str]) -> None:
+    """Begin a long help with a short usage line and examples: their arguments and purposes."""
+    width = max(len(words) for words, _ in examples)
+    lines = [f"  %(prog)s {words:{width}}  # {purpose}" for words, purpose in examples]
+    parser.usage = "\n".join([f"%(prog)s {usage}\n\nexamples:", *lines])
+
+
+def add_cluster(
+    parser: argparse._ActionsContainer, default: str | None = argparse.SUPPRESS
+) -> None:
     """Add the options that select a cluster. They may stand before or after the command's name."""
     parser.add_argument(
         "--cluster",

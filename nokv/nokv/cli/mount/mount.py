@@ -27,6 +27,7 @@ from nokv.cli.arguments import (
     count,
     filled,
     seconds,
+    set_examples,
     size_bytes,
 )
 from nokv.cli.connection import connect_to, default_cache_of, find_cluster, show_waiting
@@ -60,6 +61,13 @@ LOG_OF_USERS: Final = ".local/state/nokv-mount.log"
 
 def add_mount(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv mount`."""
+    set_examples(
+        parser,
+        "[OPTIONS] [CLUSTER] DIR",
+        ("--daemon ~/nokv", "everything, until nokv umount"),
+        ("--daemon --subdir /project ~/project", "one directory"),
+        ("--daemon --snapshot v1 ~/data", "a snapshot, read-only"),
+    )
     parser.add_argument(
         "addresses",
         nargs="?",
@@ -70,80 +78,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "directory", type=filled, metavar="DIR", help="an existing directory of this machine"
     )
-    add_flag(
-        parser, "--uncached",
-        "ask the cluster for all names, attributes and locks each time; slower, but directories"
-        " and open files then show their new attributes at once",
-    )  # fmt: skip
-    parser.add_argument(
-        "--absent-ttl",
-        type=seconds,
-        default=0.0,
-        metavar="SECONDS",
-        help="how long programs may not see a name that another machine creates, if they looked for"
-        " it before or made its directory; speeds up imports of Python, tar and git (default: 0)",
-    )
-    parser.add_argument(
-        "--binding",
-        choices=("direct", "pyfuse3"),
-        default="direct",
-        help="connect to the kernel directly (default), or through pyfuse3 and libfuse, to find out"
-        " which part has a fault",
-    )
-    add_cache_options(parser)
-    add_cache_switches(parser)
     add_flag(parser, "--daemon", "return when the mount is ready, and continue in the background")
-    _add_environment(parser, "AWS_ACCESS_KEY_ID")
-    add_flag(parser, "--force", "with --write-back: clear the mark of an incomplete workspace")
-    parser.add_argument(
-        "--log",
-        default="",
-        metavar="FILE",
-        help=f"messages of --daemon (default: {LOG}, or ~/{LOG_OF_USERS} if you are not root)",
-    )
-    parser.add_argument(
-        "--memory",
-        type=size_bytes,
-        default=MEMORY_BYTES,
-        metavar="SIZE",
-        help="limit for what was read ahead, and written and not stored yet; writes then wait"
-        " (default: 256MiB)",
-    )
-    parser.add_argument(
-        "--metrics",
-        default="",
-        metavar="ADDRESS",
-        help="serve /metrics for Prometheus at this address: 127.0.0.1:9567 for this machine, or"
-        " 0.0.0.0:9567 for all who can reach it",
-    )
-    add_flag(parser, "--noexec", "refuse to run programs that are in the mount")
-    add_flag(parser, "--read-only", "refuse all changes")
-    parser.add_argument(
-        "--readers",
-        type=count,
-        metavar="N",
-        help="with --snapshot: answer reads in N more processes, at most one for each 64MiB of"
-        " --memory (default: up to 8 under load, if processors and memory leave room)",
-    )
-    add_flag(
-        parser, "--reload",
-        "let the installed program take over the mount at DIR, with its open files and options",
-    )  # fmt: skip
-    parser.add_argument(
-        "--snapshot",
-        action=SnapshotName,
-        default="",
-        metavar="NAME",
-        help="show the state in this snapshot, read-only, and keep the snapshot meanwhile",
-    )
-    parser.add_argument("--source", default="", help=argparse.SUPPRESS)
-    parser.add_argument(
-        "--squash",
-        choices=("root", "all"),
-        default="",
-        metavar="root|all",
-        help="treat root, or all users, as nobody (uid and gid 65534; default: neither)",
-    )
     parser.add_argument(
         "--subdir",
         type=new_path,
@@ -152,6 +87,62 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         help="the directory of the namespace to show (default: / or that of the snapshot)",
     )
     parser.add_argument(
+        "--snapshot",
+        action=SnapshotName,
+        default="",
+        metavar="NAME",
+        help="show the state in this snapshot, read-only, and keep the snapshot meanwhile",
+    )
+    add_flag(parser, "--read-only", "refuse all changes")
+    parser.add_argument("--source", default="", help=argparse.SUPPRESS)
+    speed = parser.add_argument_group("speed and caches")
+    add_flag(
+        speed, "--write-back",
+        "answer changes from memory and commit them in batches; as on a local disk, only what was"
+        " synced survives a crash; --subdir must be a workspace",
+    )  # fmt: skip
+    add_flag(speed, "--force", "with --write-back: clear the mark of an incomplete workspace")
+    add_cache_options(speed)
+    add_cache_switches(speed)
+    add_flag(
+        speed, "--uncached",
+        "ask the cluster for all names, attributes and locks each time; slower, but directories"
+        " and open files then show their new attributes at once",
+    )  # fmt: skip
+    speed.add_argument(
+        "--absent-ttl",
+        type=seconds,
+        default=0.0,
+        metavar="SECONDS",
+        help="how long programs may not see a name that another machine creates, if they looked for"
+        " it before or made its directory; speeds up imports of Python, tar and git (default: 0)",
+    )
+    speed.add_argument(
+        "--memory",
+        type=size_bytes,
+        default=MEMORY_BYTES,
+        metavar="SIZE",
+        help="limit for what was read ahead, and written and not stored yet; writes then wait"
+        " (default: 256MiB)",
+    )
+    speed.add_argument(
+        "--readers",
+        type=count,
+        metavar="N",
+        help="with --snapshot: answer reads in N more processes, at most one for each 64MiB of"
+        " --memory (default: up to 8 under load, if processors and memory leave room)",
+    )
+    operation = parser.add_argument_group("access and operation")
+    _add_environment(operation, "AWS_ACCESS_KEY_ID")
+    operation.add_argument(
+        "--squash",
+        choices=("root", "all"),
+        default="",
+        metavar="root|all",
+        help="treat root, or all users, as nobody (uid and gid 65534; default: neither)",
+    )
+    add_flag(operation, "--noexec", "refuse to run programs that are in the mount")
+    operation.add_argument(
         "--wait",
         type=seconds,
         default=WAIT_S,
@@ -159,16 +150,35 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         help="how long programs wait for a cluster or store that does not answer, before they get"
         f" an error; 0: for ever (default: {WAIT_S:g})",
     )
+    operation.add_argument(
+        "--log",
+        default="",
+        metavar="FILE",
+        help=f"messages of --daemon (default: {LOG}, or ~/{LOG_OF_USERS} if you are not root)",
+    )
+    operation.add_argument(
+        "--metrics",
+        default="",
+        metavar="ADDRESS",
+        help="serve /metrics for Prometheus at this address: 127.0.0.1:9567 for this machine, or"
+        " 0.0.0.0:9567 for all who can reach it",
+    )
     add_flag(
-        parser, "--write-back",
-        "answer changes from memory and commit them in batches; as on a local disk, only what was"
-        " synced survives a crash; --subdir must be a workspace",
+        operation, "--reload",
+        "let the installed program take over the mount at DIR, with its open files and options",
     )  # fmt: skip
+    operation.add_argument(
+        "--binding",
+        choices=("direct", "pyfuse3"),
+        default="direct",
+        help="connect to the kernel directly (default), or through pyfuse3 and libfuse, to find out"
+        " which part has a fault",
+    )
     parser.set_defaults(run=lambda given: _reload(parser, given) if given.reload else _mount(given))
     parser.set_defaults(is_service=True)
 
 
-def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
+def _add_environment(parser: argparse._ActionsContainer, example: str) -> None:
     parser.add_argument(
         "--environment",
         type=Path,

@@ -9,7 +9,14 @@ import shlex
 from contextlib import suppress
 
 from nokv.cli import mount_paths
-from nokv.cli.arguments import SnapshotName, add_cache_options, add_flag, filled, set_command
+from nokv.cli.arguments import (
+    SnapshotName,
+    add_cache_options,
+    add_cluster,
+    add_flag,
+    filled,
+    set_examples,
+)
 from nokv.cli.connection import (
     act_as_operator,
     warning_if_partial,
@@ -39,6 +46,16 @@ from nokv.errors import (
 
 def add_run(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv run`."""
+    set_examples(
+        parser,
+        "[OPTIONS] [-- COMMAND ...]",
+        ("--name fix -- COMMAND", "work in a private copy of this directory"),
+        ("--sandbox -- COMMAND", "also confine the command to its copy"),
+        ("--diff fix --patch", "review the changes"),
+        ("--merge fix", "bring them into the original in NoKV"),
+        ("--fetch fix", "or into your git checkout"),
+        ("--discard fix", "remove the copy"),
+    )
     new = parser.add_argument_group("start in a new copy")
     new.add_argument(
         "--from",
@@ -52,7 +69,6 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     new.add_argument(
         "--name", default="", metavar="NAME", help="of the copy (default: the next number)"
     )
-    run_checkout.add_checkout(parser.add_argument_group("start in a git checkout on a local disk"))
     what = parser.add_argument_group("or act on existing copies").add_mutually_exclusive_group()
     add_flag(what, "--list", "list your copies")
     what.add_argument("--diff", metavar="NAME", help="show what was changed in a copy")
@@ -68,10 +84,18 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "--merge", metavar="NAME",
         help="bring the changes of a copy into the original, which keeps its own; the copy remains",
     )  # fmt: skip
-    what.add_argument(
-        "--accept", metavar="NAME", help="replace an unchanged original with a copy, at once"
-    )
     what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
+    what.add_argument(
+        "--accept",
+        metavar="NAME",
+        help="replace an unchanged original with a copy that is too large to merge",
+    )
+    add_sandbox(
+        parser.add_argument_group(
+            "confine the command; ~/.config/nokv/grants.toml can have the grants"
+        )
+    )
+    run_checkout.add_checkout(parser.add_argument_group("start in a git checkout on a local disk"))
     running = parser.add_argument_group("run a command, also with --resume and --shell")
     where = running.add_mutually_exclusive_group()
     where.add_argument(
@@ -100,9 +124,6 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_cache_options(running)
     add_cache_switches(running)
-    add_sandbox(
-        parser.add_argument_group("confine it; ~/.config/nokv/grants.toml can have the grants")
-    )
     review = parser.add_argument_group("review")
     add_flag(
         review, "--all",
@@ -121,10 +142,12 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",
     )  # fmt: skip
+    general = parser.add_argument_group("output and cluster")
     add_flag(
-        parser, "--json", "with --list, --diff, --fetch and merges: print one JSON object per line"
+        general, "--json", "with --list, --diff, --fetch and merges: print one JSON object per line"
     )
-    set_command(parser, _run)
+    add_cluster(general)
+    parser.set_defaults(run=_run)
 
 
 def _run(options: argparse.Namespace) -> int:
