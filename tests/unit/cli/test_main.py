@@ -98,6 +98,21 @@ def test_help_lists_each_command_under_one_heading(capsys: pytest.CaptureFixture
     assert "NOKV_CLUSTER" in shown
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "token create a --user 1 --expires",
+        "token extend a --expires",
+        "backup create --retention",
+        "rollback /a s --keep",
+    ],
+)
+def test_ttl_equals_the_released_option(line: str) -> None:
+    *words, released = line.split()
+    parse = parser_of(words[0]).parse_args
+    assert parse([*words, "--ttl", "5h"]) == parse([*words, released, "5h"]) != parse(words)
+
+
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("nokv ")

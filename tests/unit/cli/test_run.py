@@ -37,6 +37,19 @@ def test_the_options_of_the_command_are_its_own(
     assert begun == [["pytest", "-q", "--name", "b", "--", "c"]]
 
 
+@pytest.mark.parametrize("is_sandboxed", [False, True])
+def test_a_merge_that_is_too_large_suggests_a_safe_accept(
+    nokv: Callable[..., Done], fs: Client, monkeypatch: pytest.MonkeyPatch, is_sandboxed: bool
+) -> None:
+    monkeypatch.setattr("nokv.client.versions.merging.merger.MERGE_STEPS_MAX", 1)
+    copy = fs.runs.start("/repo", "large", sandboxed=is_sandboxed).copy
+    for name in "xyz":
+        fs.create(f"{copy}/{name}")
+    done = nokv("run", "--merge", "large")
+    fs.runs.discard("large")
+    assert (done.code, "--accept large" in done.err) == (1, not is_sandboxed)
+
+
 def test_the_list_shows_the_outcome(nokv: Callable[..., Done], fs: Client) -> None:
     fs.runs.start("/repo", "a", sandboxed=True)
     with fs.runs.working("a") as work:
