@@ -4,12 +4,13 @@ import asyncio
 import json
 import os
 import shutil
-import time
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
+from tests import waiting
 from tests.cluster.conftest import Done, client
 
 from nokv import connect, connect_sync
@@ -24,6 +25,8 @@ from nokv.server.datadir import read_identity
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 BODY = os.urandom(100_000)
+
+wait_until = partial(waiting.until, within_s=120)
 
 
 class Laptop:
@@ -102,13 +105,6 @@ def laptops(tmp_path, capfd, monkeypatch):
     for one in made:
         if (one.path / "cluster.json").exists():
             one.kill()
-
-
-def wait_until(condition):
-    end_s = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.1)
 
 
 def retained(laptop):

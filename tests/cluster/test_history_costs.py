@@ -5,9 +5,9 @@ import json
 import os
 import subprocess
 import sys
-import time
 
 import pytest
+from tests.waiting import until
 
 import nokv
 from nokv.client.paths import at
@@ -26,11 +26,6 @@ def run(cluster, *words):
     return subprocess.run(
         command, env=environ, stdout=subprocess.PIPE, text=True, check=True
     ).stdout
-
-
-def until(is_reached):
-    while not is_reached():
-        time.sleep(0.05)
 
 
 async def is_recorded(core, path):

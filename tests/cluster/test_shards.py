@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
+from tests import waiting
 from tests.cluster.conftest import NO_HELLO, Done, client
 
 from nokv.backup.compare_replicas import compare as compare_replicas
@@ -26,6 +28,8 @@ from nokv.wire.tls import files_from_environment
 pytestmark = [pytest.mark.cluster, pytest.mark.allow_logs(NO_HELLO), pytest.mark.long]
 
 SETTINGS = {"worker.interval_ms": 200, "worker.sweep_interval_ms": 500, "worker.grace_ms": 100}
+
+until = partial(waiting.async_until, within_s=120)
 
 
 @pytest.fixture(scope="module")
@@ -55,12 +59,6 @@ def page(cluster: LocalCluster, node: int) -> str:
     """Return what a ready node's `/readyz` says; an empty string if it is not ready."""
     code, body = probe(cluster.folder.member(node).http_address, "/readyz")
     return body.decode() if code == 200 else ""
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(120):
-        while not condition():  # noqa: ASYNC110 - other processes bring it about
-            await asyncio.sleep(0.02)
 
 
 async def leader_of(fs: AsyncClient, shard: int) -> int:

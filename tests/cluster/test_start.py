@@ -12,10 +12,12 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
+from tests import waiting
 
 import nokv
 from nokv.admin import certs, start
@@ -32,12 +34,7 @@ PLACES = (1, 2, 3)
 WAIT_S = 120.0
 BODY = b"body" * 5000
 
-
-def until(is_done: Callable[[], object], explain: Callable[[], object]) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not is_done():
-        assert time.monotonic() < end_s, explain()
-        time.sleep(0.1)
+until = partial(waiting.until, within_s=WAIT_S, pause_s=0.1)
 
 
 class Pods:

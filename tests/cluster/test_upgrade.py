@@ -7,13 +7,14 @@ import os
 import random
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests import waiting
 from tests.cluster.builds import create_cluster, released_before, unpack_released
 from tests.fixtures import data_directory, features, features_22, features_25
 
@@ -40,6 +41,8 @@ LOAD = Path(__file__).with_name("load.py")
 DEADLINE_S = 300.0
 """Only a hang lasts so long, also on a busy machine."""
 FAST = {"worker.interval_ms": 200}
+
+until = partial(waiting.until, within_s=DEADLINE_S)
 
 
 @asynccontextmanager
@@ -76,13 +79,6 @@ async def equal_digests(cluster: LocalCluster) -> None:
     replies = await compare_digests(addresses[leader], addresses)
     assert len(replies) == len(addresses)
     assert len({reply.digest for reply in replies.values()}) == 1
-
-
-def until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end, "it did not come true"
-        time.sleep(0.05)
 
 
 def up(cluster: LocalCluster) -> str:

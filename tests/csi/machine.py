@@ -13,15 +13,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 import grpc
 import pytest
 from google.protobuf.message import Message
+from tests import waiting
 
 from nokv.local.ports import free_ports, release_ports
 from nokv.testing.cluster import probe
@@ -38,14 +38,7 @@ METHODS = {
     for method in csi.DESCRIPTOR.services_by_name[name].methods
 }
 
-
-def until(condition: Callable[[], Any]) -> Any:
-    """Return the first true result of a function."""
-    end = time.monotonic() + WAIT_S
-    while not (found := condition()):
-        assert time.monotonic() < end, "the condition never held"
-        time.sleep(0.05)
-    return found
+until = partial(waiting.until, within_s=WAIT_S)
 
 
 def capability(mode: str = "MULTI_NODE_MULTI_WRITER", **mount: Any) -> dict[str, Any]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from tests.unit.client import loopback
+from tests.waiting import until
 
 import nokv
 from nokv.client import AsyncClient, ClientConfig
@@ -219,14 +219,6 @@ def test_the_bucket_of_another_volume_is_refused_and_left_alone(
         assert other.is_ready(1)
     after = {path: path.read_bytes() for path in [place.root / VOLUME_OBJECT, *place.blocks]}
     assert after == before
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Wait for what a process brings about; poll, because nobody tells."""
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 @pytest.mark.long

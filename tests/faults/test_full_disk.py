@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.cluster.conftest import NO_HELLO
+from tests.waiting import until
 
 import nokv
 from nokv.client import AsyncClient, ClientConfig
@@ -52,14 +53,6 @@ pytestmark = [
     pytest.mark.skipif(bool(why_not()), reason=why_not() or "usable"),
     pytest.mark.allow_logs("disk space is", NO_HELLO),
 ]
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    """Poll until a condition on other processes holds."""
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end, f"never: {what}"
-        time.sleep(0.02)
 
 
 class Disks:

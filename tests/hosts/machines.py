@@ -11,12 +11,13 @@ import re
 import shutil
 import subprocess
 import tempfile
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
+from tests import waiting
 from tests.hosts import software
 
 NAMES = ("node1", "node2", "node3", "gpu1")
@@ -40,12 +41,7 @@ BatchMode yes
 LogLevel error
 """
 
-
-def until(condition: Callable[[], object], what: str) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end_s, f"never: {what}"
-        time.sleep(0.3)
+until = partial(waiting.until, within_s=PATIENCE_S, pause_s=0.3)
 
 
 def _cgroups() -> str:

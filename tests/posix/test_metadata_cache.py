@@ -5,12 +5,13 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
+from tests import waiting
 from tests.cluster.builds import unpack_released
 from tests.posix.conftest import NOKV, Namespace
 from tests.posix.test_machines import REPLACED
@@ -65,6 +66,8 @@ Cache.__init__ = lambda self, valid_s, *more: init(self, 3600.0, *more)
 """
 """With this, the kernel learns of a change only if the mount notifies it."""
 
+until = partial(waiting.until, within_s=DEADLINE_S, pause_s=0.02)
+
 
 @pytest.fixture(scope="module")
 def cluster(binding: str) -> Iterator[LocalCluster]:
@@ -95,13 +98,6 @@ def counter(cluster: LocalCluster, name: str) -> int:
     status = cluster.status(1, DEADLINE_S)
     assert status is not None
     return int(status["counters"][name])
-
-
-def until(condition: Callable[[], bool]) -> None:
-    end_s = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end_s, "it did not come true"
-        time.sleep(0.02)
 
 
 def warm(space: Namespace, *paths: str) -> None:

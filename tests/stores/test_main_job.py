@@ -9,8 +9,7 @@ import random
 import re
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import botocore.session
@@ -19,6 +18,7 @@ from tests.cluster.test_backup import SETTINGS, RestoredNode, run
 from tests.stores.ceph import Ceph
 from tests.stores.examples import BUCKET, PREFIX, commands, policy, running
 from tests.stores.servers import SERVERS
+from tests.waiting import until
 
 import nokv
 from nokv.local.folder import ClusterFolder
@@ -31,7 +31,6 @@ pytestmark = pytest.mark.cluster
 PAGE = "guides/s3-servers.md"
 FILES = 300
 BIG_BYTES = 200 * 1024 * 1024
-PATIENCE_S = 180.0
 
 
 class Volume:
@@ -108,13 +107,6 @@ def on_s3(
             return [row["Key"] for page in pages for row in page.get("Contents", [])]
 
         yield Volume(folder, f"s3://{BUCKET}/{PREFIX}", server.endpoint, blocks)
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.05)
 
 
 def is_same(one: Path, other: Path) -> bool:

@@ -11,11 +11,12 @@ import signal
 import ssl
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 
 import pytest
+from tests import waiting
 from tests.posix.conftest import Namespace
 from tests.stores.buckets import volume_on
 
@@ -52,6 +53,8 @@ long = pytest.mark.long
 SMALL = {f"{n:02}": random.Random(n).randbytes(20_000) for n in range(20)}
 FILES = SMALL | {"large": random.Random(0).randbytes(8 << 20)}
 OBJECTS = 3
+
+until = partial(waiting.until, within_s=60)
 
 
 @pytest.fixture(scope="module")
@@ -126,13 +129,6 @@ def site(cluster, tmp_path, monkeypatch):
 
 def counts_of(fs):
     return run_with(fs, lambda one: asyncio.sleep(0, one.core.storage.shared_counts))
-
-
-def until(condition):
-    end_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
 
 
 def leaks(site):

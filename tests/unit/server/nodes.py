@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from nokv.admin.init import StoreSpec, init_cluster, join
@@ -154,15 +154,6 @@ class Caller1:
         reply = await self.connection.call(Query(Caller(), read, consistency, max_stale_ms))
         assert isinstance(reply, QueryReply)
         return reply.value
-
-
-async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for something that another process brings about; poll, because nobody tells."""
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        if time.monotonic() > end:
-            raise TimeoutError(f"never: {what}")
-        await asyncio.sleep(0.02)
 
 
 async def connect(address: str, hello: Hello | None = None) -> RpcConnection:

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.server.nodes import DEADLINE_S, RUN, Caller1, Nodes, connect, leader, until
+from tests.unit.server.nodes import DEADLINE_S, RUN, Caller1, Nodes, connect, leader
+from tests.waiting import async_until
 
 from nokv.errors import (
     BackupGone,
@@ -420,14 +421,18 @@ def test_a_worker_that_dies_is_started_again_and_children_die_with_their_parent(
         assert len(before) == 2, before
         os.kill(before["nokv.server.worker"], signal.SIGKILL)
         dead = before["nokv.server.worker"]
-        await until(lambda: children().get("nokv.server.worker", dead) != dead, "a new worker")
+        await async_until(
+            lambda: children().get("nokv.server.worker", dead) != dead, "a new worker"
+        )
         assert children()["nokv.server.shard"] == before["nokv.server.shard"]
         _, connection = await leader(nodes.addresses)
         await until_digest(connection)
         await connection.close()
         pids = list(children().values())
         nodes.kill(1)
-        await until(lambda: not any(Path(f"/proc/{pid}/exe").exists() for pid in pids), "gone")
+        await async_until(
+            lambda: not any(Path(f"/proc/{pid}/exe").exists() for pid in pids), "gone"
+        )
 
     asyncio.run(main())
 

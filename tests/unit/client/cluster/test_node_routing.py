@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+from functools import partial
 
 import pytest
+from tests import waiting
 from tests.unit.client.loopback import CLUSTER, Cluster, Node, client, cluster
 
 from nokv.client import AsyncClient, ClientConfig, connect
@@ -30,6 +32,8 @@ from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Query
 
 SHORT = ClientConfig(deadline_s=0.5)
+
+_until = partial(waiting.async_until, within_s=30, pause_s=0.005)
 
 
 def test_parse_cluster() -> None:
@@ -354,12 +358,6 @@ def test_a_full_node_is_asked_until_the_deadline() -> None:
             await (await waiting).close()
 
     asyncio.run(main())
-
-
-async def _until(condition) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - nobody reports it
-            await asyncio.sleep(0.005)
 
 
 def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:

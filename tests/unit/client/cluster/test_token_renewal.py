@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from tests import waiting
 from tests.unit.client.loopback import Cluster, Fault
 from tests.unit.server.net.test_token_auth import confirming_often, greeted, in_loop, with_token
 
@@ -26,6 +28,8 @@ __all__ = ["confirming_often"]
 
 DAY_NS = 86_400 * 10**9
 
+until = partial(waiting.async_until, pause_s=0.002)
+
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -33,11 +37,6 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(token_renewal, "PATIENCE_S", 60.0)
     monkeypatch.setenv("NOKV_TOKEN_FILE", str(tmp_path / "token"))
     return tmp_path / "token"
-
-
-async def until(holds: Callable[[], object]) -> None:
-    while not holds():  # noqa: ASYNC110 - it has no event
-        await asyncio.sleep(0.002)
 
 
 class Job(NamedTuple):

@@ -6,8 +6,10 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
+from tests import waiting
 from tests.unit.client.loopback import Cluster, Fault, cluster
 from tests.unit.fuse.calls import make, write
 from tests.unit.fuse.files.test_cluster_locks import FLOCK, SHARED, WHOLE, open_, queued
@@ -23,6 +25,8 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Lock
 
 OTHER = WHOLE._replace(owner=9)
+
+until = partial(waiting.async_until, pause_s=0)
 
 
 @pytest.fixture(autouse=True)
@@ -67,11 +71,6 @@ class Scene:
         await until(lambda: self.cluster.proposals.locks._wanted or task.done())
         assert not task.done()
         return task
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0)
 
 
 async def use(fs: LiveFilesystem, handle: int, lock: Lock) -> None:
