@@ -438,7 +438,7 @@ RULES = {
         Delegations.poll,
         "self._lease_until_ns = 0",
         "pass",
-        test_an_idle_mount_stops_using_its_memory_before_it_leaves,
+        lambda: test_an_idle_mount_stops_using_its_memory_before_it_leaves(1, 2),
     ),
 }
 
