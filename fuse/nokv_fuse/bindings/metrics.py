@@ -67,6 +67,10 @@ class Metrics:
         elif opcode == WRITE:
             self._written_bytes += int.from_bytes(data[:4], "little")
 
+    def unanswered(self) -> set[int]:
+        """Return the numbers of the running requests, except for those that wait for a lock."""
+        return {unique for unique, (opcode, _) in self._begun.items() if opcode != Opcode.SETLKW}
+
     def stats(self, fs: Filesystem) -> Stats:
         """Return all figures. Does not ask the cluster."""
         waiting = [begun_s for opcode, begun_s in self._begun.values() if opcode != Opcode.SETLKW]

@@ -197,6 +197,7 @@ def _node_row(node: Node) -> rows.NodeRow:
         node.ctimes,
         kept[0] if kept is not None and node.is_directory and not kept[0].nlink else None,
         node.ino,
+        node.has_moved,
     )
 
 

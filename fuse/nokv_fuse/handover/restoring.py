@@ -96,6 +96,8 @@ class Restorer:
         for row in found:
             if row.removed is not None:
                 tree.table.cache.removed(nodes.get(row.id), row.removed, now_ns)
+            if row.has_moved:
+                tree.moves.add(nodes.get(row.id), is_inherited=True)
         if root := tables.nodes.get(nodes.root.id):
             nodes.root.gid, nodes.root.acl_groups = root.gid, root.acl_groups
         first = tables.checkpoint << HANDLES_BITS

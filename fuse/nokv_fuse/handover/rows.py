@@ -93,6 +93,7 @@ class NodeRow(Plain, tag=2):
     removed: Attr | None
     """The attributes of a removed directory."""
     ino: int = 0
+    has_moved: bool = False
 
 
 class Forgotten(Plain, tag=3):

@@ -33,8 +33,8 @@ class Attributes(Context):
 
     async def _check_lookup(self, who: Who, node: Node) -> None:
         """Raise Stale if the thread has just looked up a node, perhaps by a wrong path."""
-        if self.lookups.doubted.get(who.pid) is node:
-            del self.lookups.doubted[who.pid]
+        if self.lookups.doubted.get(who.pid) is node or self.moves.is_inherited(node):
+            self.lookups.doubted.pop(who.pid, None)
             await self._check_path(who, node)
 
     async def _check_path(self, who: Who, node: Node) -> None:

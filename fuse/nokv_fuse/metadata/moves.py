@@ -6,6 +6,9 @@ separates the two: the kernel walks the path again and asks for each name, but o
 
 So each thread gets one ESTALE for each move. If it returns to the directory, it works there. It
 then waits until the kernel has dropped the wrong name, so that its later calls cannot use that.
+
+A call can keep the directory for several requests, each of which may stall. So a move expires after
+a number of ticks, and no tick passes while the mount is paused or an earlier request still runs.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from itertools import takewhile
+from typing import Final, NamedTuple
 
 from nokv.errors import CrossesShard, PredicateFailed, Stale
 from nokv.types.commands import LeadsTo, Predicate
@@ -26,16 +30,20 @@ from nokv_fuse.cluster import Requests
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.new_paths import NewPaths
 from nokv_fuse.metadata.nodes import Node, Nodes
-from nokv_fuse.values import SENT_NS
+
+TICKS: Final = 16
+"""The ticks in `Cache.used_ns`, if nothing stalls."""
 
 
 class _Move(NamedTuple):
-    noticed_ns: int
+    tick: int
+    """When the mount noticed it."""
     threads: set[int]
     """The threads that have walked a path again since."""
     restarted: set[int]
     """Those that have repeated a whole call. Only this counts for rename(2) and link(2): after
     ESTALE from GETATTR, they walk at most one of their two paths again."""
+    is_inherited: bool
 
 
 class Moves:
@@ -60,6 +68,9 @@ class Moves:
         self._moves: dict[Node, _Move] = {}
         """Oldest first."""
         self._own: list[Node] = []
+        self._tick = 0
+        self.unanswered: Callable[[], set[int]] = set
+        """Returns the numbers of the kernel's requests that are running."""
         nodes.on_move = self._note
 
     # ------------------------------------------------------------ noticing moves
@@ -77,10 +88,34 @@ class Moves:
     def _note(self, node: Node) -> None:
         if not node.is_displaced and node not in self._own:
             node.is_displaced = True
-            self._moves.pop(node, None)
-            self._moves[node] = _Move(time.monotonic_ns(), set(), set())
+            self.add(node)
             if node.is_directory:
                 self._new_paths.follow(node)
+
+    def add(self, node: Node, *, is_inherited: bool = False) -> None:
+        """Begin to guard a moved inode. `is_inherited`: an earlier process has noticed its move."""
+        if not self._moves:
+            self._plan_tick(self.unanswered())
+        self._moves.pop(node, None)
+        self._moves[node] = _Move(self._tick, set(), set(), is_inherited)
+        node.has_moved = True
+        self._nodes.touch(node)
+
+    def _plan_tick(self, awaited: set[int]) -> None:
+        delay_s = self._cache.used_ns / 1e9 / TICKS
+        asyncio.get_running_loop().call_later(delay_s, self._expire, awaited)
+
+    def _expire(self, awaited: set[int]) -> None:
+        """Count a tick if the requests of the last one have ended, and forget the old moves."""
+        moves, running = self._moves, self.unanswered()
+        if awaited.isdisjoint(running):
+            self._tick, awaited = self._tick + 1, running
+        for node in list(takewhile(lambda one: moves[one].tick + TICKS <= self._tick, moves)):
+            del moves[node]
+            node.has_moved = False
+            self._nodes.touch(node)
+        if moves:
+            self._plan_tick(awaited)
 
     def path(self, node: Node) -> At | None:
         """Return the path for a read that checks it; None if there is nothing to check."""
@@ -108,14 +143,14 @@ class Moves:
 
     def above(self, *nodes: Node) -> list[Node]:
         """Return these nodes and their ancestors, if a running call may have used a wrong name."""
-        moves = self._moves
-        while moves:
-            oldest = next(iter(moves))
-            if moves[oldest].noticed_ns > SENT_NS.get(time.monotonic_ns()) - self._cache.used_ns:
-                on_paths = {one for node in nodes for one in (node, *self._nodes.directories(node))}
-                return [one for one in on_paths if one in moves]
-            del moves[oldest]
-        return []
+        if not self._moves:
+            return []
+        on_paths = {one for node in nodes for one in (node, *self._nodes.directories(node))}
+        return [one for one in on_paths if one.has_moved]
+
+    def is_inherited(self, node: Node) -> bool:
+        """Return whether an earlier process may have looked up a node by a wrong path."""
+        return any(self._moves[one].is_inherited for one in self.above(node))
 
     # ------------------------------------------------------------ threads
 

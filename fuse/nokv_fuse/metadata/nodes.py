@@ -85,6 +85,8 @@ class Node(Struct, eq=False, gc=False):
     """Whether the kernel has looked up a name in the directory since it was last opened."""
     is_displaced: bool = False
     """Whether its name is known to lead elsewhere. The paths to check below it begin here."""
+    has_moved: bool = False
+    """Whether a running system call may have found it by a wrong name. See `Moves`."""
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
     """The groups in its ACL, as the kernel last got it."""

@@ -197,6 +197,7 @@ async def answer(
         if mount.journal is not None:
             commit_before_stop(mount.journal)
         metrics = Metrics()
+        mount.live.moves.unanswered = metrics.unanswered
         if pages is not None:
             pages["/metrics"] = partial(metrics.page, mount.fs)
         if not isinstance(device, Device):
