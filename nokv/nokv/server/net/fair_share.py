@@ -133,7 +133,7 @@ class Share:
         self._work = _Meter()
         self._intake = _Meter()
         """The part for reading requests. Only this delays pings and renewals of sessions."""
-        self._takes: Final[dict[Callable[[], None], None]] = {}
+        self._takes: Final[OrderedDict[Callable[[], None], None]] = OrderedDict()
         self._reads: Final[OrderedDict[object, Callable[[], None]]] = OrderedDict()
         self._batches: Final[OrderedDict[object, Iterator[None]]] = OrderedDict()
         self._costs: Final[dict[type, float]] = {}
@@ -146,10 +146,12 @@ class Share:
         is_busy = self._takes or self._reads or self._batches
         return not is_busy and self._work.free_s < self._all.now_s() - FORGET_S
 
-    def take(self, take: Callable[[], None]) -> bool:
+    def take(self, take: Callable[[], None], *, is_urgent: bool = False) -> bool:
         """Let a connection read its requests, now or later. Return whether it has."""
         if self._takes or not self._may(self._intake):
             self._takes[take] = None
+            if is_urgent:
+                self._takes.move_to_end(take, last=False)
             self._wake_later()
             return False
         self._run(take, self._intake)
@@ -255,8 +257,7 @@ class Share:
     def _wake(self) -> None:
         self._intake.turn_s = 0.0
         while self._takes and self._may(self._intake):
-            del self._takes[take := next(iter(self._takes))]
-            self._run(take, self._intake)
+            self._run(self._takes.popitem(last=False)[0], self._intake)
         self._work.turn_s, self._is_due = 0.0, False
         if self._batches:
             self._run(self._run_batches)

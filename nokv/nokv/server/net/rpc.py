@@ -16,6 +16,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Final, Protocol, cast
 
 import msgspec
@@ -61,6 +62,7 @@ from nokv.wire.rpc import (
     HelloReply,
     Ping,
     Pong,
+    Renew,
     Request,
     RequestBody,
     Response,
@@ -78,6 +80,10 @@ OUTPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 
 TURN_REQUESTS_MAX: Final = 512
 """Requests taken from one connection before other connections and replication get their turn."""
+
+LOOKAHEAD_FRAMES: Final = 16
+LOOKAHEAD_BYTES: Final = 64 * 1024
+"""A waiting connection is read this far, so that a renewal can overtake its other requests."""
 
 STREAM_ERROR_ID: Final = 0
 """Id of what belongs to no request. After such an error, the server closes the connection."""
@@ -169,6 +175,13 @@ class _Head(Lenient, frozen=True):
 _head_decoder = msgspec.msgpack.Decoder(_Head)
 
 
+def _is_renewal(data: bytes) -> bool:
+    try:
+        return len(data) <= LOOKAHEAD_BYTES and type(request_codec.decode(data).body) is Renew
+    except BadRequest:
+        return False
+
+
 class RpcServer:
     """All connections of one node's RPC port. Use it on one event loop only."""
 
@@ -197,6 +210,8 @@ class RpcServer:
         """Connections without a hello -> bytes received; oldest first."""
         self.intake: Final = Turns(now_s)
         """Reads the requests of connections that have no share."""
+        self.renewals: Final = Turns(now_s)
+        """Reads their renewals, because the wait for `intake` can outlast a session."""
         self.deadlines: Final = Deadlines(now_s, self._missed)
         self.hellos: Final = Deadlines(now_s, Connection.hello_is_late)
         self.shard: Final = shard
@@ -361,7 +376,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._parser = FrameParser()
         self._backlog: deque[bytes] = deque()
-        """Frames that wait for room or for their turn. Reading is paused when more arrive."""
+        """Frames that wait for room or for their turn. Reading is paused when many arrive."""
         self._calls: set[Call] = set()
         self._streams: dict[int, Stream] = {}
         """Open streams by the id of the request that opened them."""
@@ -440,6 +455,7 @@ class Connection(asyncio.Protocol):
         server.strangers.pop(self, None)
         server.hellos.remove(self, self._hello_due_s)
         server.intake.forget(self)
+        server.renewals.forget(self)
         server.clients.leave(self)
         if server.tokens is not None:
             server.tokens.leave(self, self._use)
@@ -487,10 +503,10 @@ class Connection(asyncio.Protocol):
             self._condemn(error)
             return
         if frames:
-            if self._backlog:
-                self._pause_reading()
             self._backlog.extend(frames)
             self._take()
+            if self._backlog:
+                self._look_ahead(frames)
 
     # ------------------------------------------------------------ requests
 
@@ -518,6 +534,25 @@ class Connection(asyncio.Protocol):
             self._take_turn()
         else:
             server.intake.add(self, self._take_turn)
+
+    def _look_ahead(self, frames: list[bytes]) -> None:
+        """Let a renewal among new frames skip the queue, or stop reading if too many wait."""
+        server, backlog = self._server, self._backlog
+        if len(backlog) > LOOKAHEAD_FRAMES or sum(map(len, backlog)) > LOOKAHEAD_BYTES:
+            self._pause_reading()
+        elif self.greeted and any(map(_is_renewal, frames[-len(backlog) :])):
+            if share := server.shares and server.shares.of(self.caller):
+                share.take(self._take_renewal, is_urgent=True)
+            else:
+                server.renewals.add(self, self._take_renewal)
+
+    def _take_renewal(self) -> None:
+        """Handle the first waiting renewal. It does not depend on the requests before it."""
+        data = next(filter(_is_renewal, islice(self._backlog, LOOKAHEAD_FRAMES)), None)
+        if data is not None and self._has_room():
+            self._backlog.remove(data)
+            self._take_one(data, self._server.now_s())
+            self._server.handler.end_of_batch()
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and self._transport is not None:

@@ -127,6 +127,20 @@ def test_a_read_waits_for_the_end_of_an_entry() -> None:
     assert process.done[GREEDY] == 1
 
 
+def test_a_renewal_overtakes_the_other_connections_of_its_token() -> None:
+    process, taken = Process(), []
+    share = process.shares.of(GREEDY)
+
+    def take(name):
+        taken.append(name)
+        process.now_s += 2 * fair_share.TURN_S
+
+    for name in "first", "second", "third", "renewal":
+        share.take(partial(take, name), is_urgent=name == "renewal")
+    process.run(10)
+    assert taken == ["first", "renewal", "second", "third"]
+
+
 def indebted(all_shares: Shares, caller: Caller | None) -> Share:
     share = all_shares.of(caller)
     assert share is not None

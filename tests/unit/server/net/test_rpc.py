@@ -456,6 +456,24 @@ def test_a_client_is_told_of_the_end_and_of_its_own_deadline() -> None:
     run(test)
 
 
+def test_a_renewal_overtakes_the_requests_that_wait_for_their_turn() -> None:
+    async def test(server: RpcServer, echo: Echo, address: str) -> None:
+        connection = await RpcConnection.connect(address, Hello(PROTOCOL))
+        echo.handle = lambda call, _: call.answer(Pong())
+        server.intake._may_run = lambda: False
+        waiting = []
+        for number in range(3):
+            waiting.append(connection.send(Status(), timeout_s=30))
+            assert await connection.call(Renew(Marks(1, number, 1, 1))) == Pong()
+        assert not any(one.done() for one in waiting)
+        server.intake._may_run = lambda: True
+        server.intake.resume()
+        assert await asyncio.gather(*waiting) == [Pong()] * 3
+        await connection.close()
+
+    run(test)
+
+
 def test_a_full_node_still_takes_renewals() -> None:
     async def test(_server: RpcServer, echo: Echo, address: str) -> None:
         connection = await RpcConnection.connect(address, Hello(PROTOCOL))
