@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 import nokv
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns, show
 from bench.harness.run import Bench, store_on
 from bench.harness.workloads import each
+from nokv.admin.certs import make_cache
 from nokv.client import AsyncClient
+from nokv.local.cluster import LocalCluster
+from nokv.testing.minio import MinIO
 from nokv.types.values import Caller
 
 KEYS: Final = "keys"
@@ -93,11 +98,42 @@ STEPS: Final[dict[str, tuple[str, str, Callable[[AsyncClient, Work], Awaitable[i
 }
 
 
+class _TlsMinIO(MinIO):
+    """MinIO with a certificate from an authority of its own."""
+
+    def __init__(self, directory: Path, certificates: Path) -> None:
+        super().__init__(directory)
+        made = make_cache(certificates, ["127.0.0.1"])
+        shutil.copy(made.cert, certificates / "public.crt")
+        shutil.copy(made.key, certificates / "private.key")
+        self._certificates, self.authority = certificates, made.ca
+
+    def _command(self) -> list[str]:
+        return [*super()._command(), f"--certs-dir={self._certificates}"]
+
+    def start(self) -> None:
+        super().start()
+        self.endpoint = self.endpoint.replace("http:", "https:")
+
+
+def _cluster(bench: Bench, stack: ExitStack) -> LocalCluster:
+    """Start three nodes and MinIO, all with TLS."""
+    server = stack.enter_context(_TlsMinIO(bench.scratch(stack), bench.scratch(stack)))
+    variables = server.environment | {"AWS_CA_BUNDLE": str(server.authority)}
+    stack.enter_context(patch.dict(os.environ, variables))
+    store, directory = store_on(server), bench.scratch(stack) / "cluster"
+    cluster = stack.enter_context(
+        LocalCluster.start(3, history=True, directory=directory, store=store, tls=True)
+    )
+    os.environ.update(cluster.folder.environment)
+    return cluster
+
+
 async def run(bench: Bench) -> list[Line]:
-    """Run each step with a token and with keys in turns, on three nodes and MinIO."""
+    """Run each step with a token and with keys in turns."""
     lines = [Line(key, label, unit) for key, (label, unit, _) in STEPS.items()]
     with ExitStack() as stack:
-        cluster = bench.cluster(stack, 3, store=store_on(bench.minio(stack)))
+        cluster = _cluster(bench, stack)
         tree, small = bench.scratch(stack), os.urandom(SMALL_BYTES)
         for number in range(bench.scaled(TREE_FILES)):
             (tree / f"{number:06}").write_bytes(small)
