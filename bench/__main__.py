@@ -22,7 +22,7 @@
     python -m bench fleet --against DIR        thousands of clients, and a million samples
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench agent --model NAME --model-url URL --repeats 10    with a language model
-    python -m bench original                   the eight workloads of the Rust original
+    python -m bench workloads                  eight workloads, such as mdtest-easy
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
 
 Nodes, client and peers share this machine. The systems of a table run in turns, and it shows
@@ -46,7 +46,7 @@ from typing import Final, NamedTuple
 import uvloop
 
 from bench import console, features, goals
-from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
+from bench.cluster import commands, continuous, fair_share, nodes, standard_workloads
 from bench.data import exports, gateway, imports, s3_clients, tokens
 from bench.fleet import data as fleet_data
 from bench.fleet import nodes as fleet_nodes
@@ -94,9 +94,13 @@ GROUPS: Final = {
     "ceiling": Group(ceiling.run, 1.0, 5),
     "write-back": Group(write_back.run, 1.0),
     **{
-        name: Group(partial(rust_workloads.metadata, name), 0.6) for name in rust_workloads.METADATA
+        name: Group(partial(standard_workloads.metadata, name), 0.6)
+        for name in standard_workloads.METADATA
     },
-    **{name: Group(partial(rust_workloads.bodies, name), 1.0) for name in rust_workloads.BODIES},
+    **{
+        name: Group(partial(standard_workloads.bodies, name), 1.0)
+        for name in standard_workloads.BODIES
+    },
     "delegations": Group(delegations.run),
     "dlio": Group(dlio.run, 1.0, 1),
     "checkpoints": Group(checkpoints.run, 1.0, 5),
@@ -134,8 +138,10 @@ GROUPS: Final = {
     "console": Group(console.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
+_STANDARD: Final = [*standard_workloads.METADATA, *standard_workloads.BODIES]
 ALIASES: Final = {
-    "original": [*rust_workloads.METADATA, *rust_workloads.BODIES],
+    "workloads": _STANDARD,
+    "original": _STANDARD,
     "creates": ["mdtest-easy", "mdtest-hard"],
     "fleet": ["fleet-nodes", "fleet-idle", "fleet-data"],
     "serial": ["commands"],

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from bench.cluster.commands import ETCD
-from bench.cluster.continuous import OFF, ORDINARY
+from bench.cluster.continuous import NAMED, OFF
 from bench.data.exports import RCLONE
 from bench.data.gateway import LIMIT
 from bench.data.imports import RAW
@@ -135,7 +135,7 @@ GOALS: Final = (
         "continuous backup, serial / 64 outstanding creates, rate",
         *(OFF, "backup-creates", {"serial": 0.9, "create": 0.9}),
     ),
-    Goal("continuous backup, restore, time", ORDINARY, "backup-restore", {"restore": 2}),
+    Goal("continuous backup, restore, time", NAMED, "backup-restore", {"restore": 2}),
     *(
         Goal(f"{' / '.join(rows)}, time", TENTH, "scale", dict.fromkeys(rows, 13))
         for _, _, rows in SETS[:-1]

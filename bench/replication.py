@@ -188,7 +188,6 @@ async def _measure(side: Side, rows: Sequence[Row], seconds: float) -> None:
 
 def _rows(name: str, *, ours: bool) -> list[Row]:
     goals = ("0.6 of etcd", "13,500", "22,000", "13,400") if ours else ("", "", "", "")
-    peers = ("", "", "", "") if ours else ("0.81", "6,750", "10,960", "6,730")
     what = (
         (f"{name}: put, serial", "ms p50"),
         (f"{name}: puts, 64 outstanding", "1/s"),
@@ -196,8 +195,8 @@ def _rows(name: str, *, ours: bool) -> list[Row]:
         (f"{name}: linearizable gets, 64 outstanding", "1/s"),
     )
     return [
-        Row(text, unit, "-" if "gets" in text else "fdatasync", 3, goal=goal, peer=peer)
-        for (text, unit), goal, peer in zip(what, goals, peers, strict=True)
+        Row(text, unit, "-" if "gets" in text else "fdatasync", 3, goal=goal)
+        for (text, unit), goal in zip(what, goals, strict=True)
     ]
 
 

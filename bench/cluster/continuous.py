@@ -20,7 +20,7 @@ from nokv.local.folder import NodePorts, Store, node_toml
 from nokv.local.ports import free_ports
 
 OFF: Final = "backup off"
-ORDINARY: Final = "ordinary backup"
+NAMED: Final = "named backup"
 FILES: Final = 1_000_000
 """For `--seconds 1`."""
 LATEST: Final = "bucket:latest"
@@ -58,7 +58,7 @@ async def _rate(fs: AsyncClient, top: str, outstanding: int, seconds: float) -> 
 
 
 async def restores(bench: Bench) -> list[Line]:
-    """Restore the stream as it is right after the last create, and an ordinary backup."""
+    """Restore the stream as it is right after the last create, and a named backup."""
     files = bench.scaled(FILES // 1000) * 1000
     line = Line("restore", f"nokv backup restore, {files:,} files", "s")
     with ExitStack() as stack:
@@ -73,9 +73,9 @@ async def restores(bench: Bench) -> list[Line]:
         cluster.resume(1)
         await asyncio.to_thread(cluster.wait_ready)
         node = f"--config={cluster.folder.first_path}/node.toml", f"--cluster={cluster.addresses}"
-        bench.builds[0].nokv("backup", "create", "--name=ordinary", *node)
+        bench.builds[0].nokv("backup", "create", "--name=named", *node)
         cluster.kill(1)
-        line.values[ORDINARY] = [_restore_s(bench, store, "ordinary") for _ in range(bench.repeats)]
+        line.values[NAMED] = [_restore_s(bench, store, "named") for _ in range(bench.repeats)]
     comparison.show("backup-restore", "A restore from the continuous backup", bench.facts, [line])
     return [line]
 

@@ -88,7 +88,7 @@ async def idle(bench: Bench) -> None:
 
 async def failover(bench: Bench) -> None:
     """Seconds from kill -9 of the leader to the next commit, as one client sees it."""
-    row = Row("leader kill -9 to next commit", "s", SYNC, 3, goal="1.2", peer="etcd 1.5")
+    row = Row("leader kill -9 to next commit", "s", SYNC, 3, goal="1.2")
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3)
         async with nokv.connect(cluster.addresses) as fs:

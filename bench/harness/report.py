@@ -32,8 +32,6 @@ class Row:
     nodes: int
     values: list[float] = field(default_factory=list)
     goal: str = ""
-    peer: str = ""
-    """The original's figure on the same kind of machine, where there is one."""
     syncs: str = ""
     """Sync calls of all nodes in a run of one second of its own, counted by strace."""
     why: str = ""
@@ -101,7 +99,7 @@ def print_table(
 def show(title: str, facts: dict[str, Any], rows: list[Row]) -> None:
     """Print one table."""
     columns = ["what", "median", "min - max", "unit", "durable", "nodes", "syncs in 1 s (strace)"]
-    print_table(title, facts, [*columns, "goal", "original"], map(_cells, rows))
+    print_table(title, facts, [*columns, "goal"], map(_cells, rows))
     for row in rows:
         if row.why and row.values:
             print(f"  {row.name}: {row.why}")
@@ -119,7 +117,6 @@ def _cells(row: Row) -> list[str]:
         str(row.nodes),
         row.syncs,
         row.goal,
-        row.peer,
     ]
 
 

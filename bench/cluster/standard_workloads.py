@@ -1,8 +1,4 @@
-"""The workloads of the Rust original, by its names.
-
-Its figures in the tables are from the same kind of machine. It is one process that answers before
-it syncs, which is closest to one node on tmpfs.
-"""
+"""Workloads in the shape of mdtest and MLPerf Storage, through the SDK."""
 
 from __future__ import annotations
 
@@ -86,26 +82,23 @@ async def _listings(outstanding: int, fs: AsyncClient, seconds: float) -> float:
 
 
 class Rate(NamedTuple):
-    """A workload on metadata alone, and the figure of the original."""
+    """A workload on metadata alone."""
 
     label: str
     workload: Callable[[AsyncClient, float], Awaitable[float]]
-    original: str = ""
     writes: bool = False
 
 
 METADATA: Final = {
-    "mdtest-easy": [Rate("creates in many directories", _mdtest_easy, "54,800", writes=True)],
-    "mdtest-hard": [
-        Rate("creates in one directory", workloads.bulk_sequential, "63,500", writes=True)
-    ],
-    "metadata-negative-lookup": [Rate("serial lookups of missing names", _missing, "16,700")],
+    "mdtest-easy": [Rate("creates in many directories", _mdtest_easy, writes=True)],
+    "mdtest-hard": [Rate("creates in one directory", workloads.bulk_sequential, writes=True)],
+    "metadata-negative-lookup": [Rate("serial lookups of missing names", _missing)],
     "artifact-index-lookup": [
-        Rate("serial stats by path", partial(_stats, 1), "9,300"),
+        Rate("serial stats by path", partial(_stats, 1)),
         Rate("serial listings of 32 files", partial(_listings, 1)),
     ],
     "metadata-concurrent-read": [
-        Rate("stats by path, 16 at once", partial(_stats, AT_ONCE), "20,200"),
+        Rate("stats by path, 16 at once", partial(_stats, AT_ONCE)),
         Rate("listings of 32 files, 16 at once", partial(_listings, AT_ONCE)),
     ],
 }
@@ -123,7 +116,7 @@ async def metadata(name: str, bench: Bench) -> None:
             sides.append((durable, cluster, fs))
         for rate in METADATA[name]:
             found = [
-                (Row(rate.label, "1/s", durable, len(cluster.nodes), peer=rate.original), fs)
+                (Row(rate.label, "1/s", durable, len(cluster.nodes)), fs)
                 for durable, cluster, fs in sides
             ]
             for turn, (row, fs) in in_turns(found, bench.repeats):
@@ -201,11 +194,11 @@ async def _mlperf_dlio(side: Side, shards: Sequence[str], _: float) -> int:
 
 
 BODIES: Final = {
-    "checkpoint-publish": (_checkpoint_publish, "MiB/s", "0.92"),
-    "training-read": (_training_read, "samples/s", "0.32"),
-    "mlperf-dlio": (_mlperf_dlio, "samples/s", ""),
+    "checkpoint-publish": (_checkpoint_publish, "MiB/s"),
+    "training-read": (_training_read, "samples/s"),
+    "mlperf-dlio": (_mlperf_dlio, "samples/s"),
 }
-"""The workload, its unit, and the original's ratio to plain requests."""
+"""The workload and its unit."""
 
 
 async def bodies(name: str, bench: Bench) -> None:
@@ -229,7 +222,7 @@ async def bodies(name: str, bench: Bench) -> None:
 
 
 async def _beside_raw(name: str, bench: Bench, store: str, addresses: str, raw: Side) -> list[Row]:
-    workload, unit, original = BODIES[name]
+    workload, unit = BODIES[name]
     count = 0 if workload is _checkpoint_publish else max(1, round(SHARDS * bench.seconds))
     shards = [f"/data/{number}" for number in range(count)]
     async with nokv.connect(addresses) as fs:
@@ -246,6 +239,6 @@ async def _beside_raw(name: str, bench: Bench, store: str, addresses: str, raw: 
             start_s = time.perf_counter()
             done = await workload(side, shards, bench.seconds)
             row.values += [done / (time.perf_counter() - start_s)] * (turn >= 0)
-    share = Row(f"{store}: NoKV / plain", "ratio", "", 3, peer=original * (store == "MinIO"))
+    share = Row(f"{store}: NoKV / plain", "ratio", "", 3)
     share.values = [a / b for a, b in zip(ours.values, plain.values, strict=True)]
     return [ours, plain, share]
