@@ -1,6 +1,7 @@
 """The steps of pipelines on mounts without options: stat, and directories that move.
 
-Each path is a register, whose value is the size of its file.
+Each path is a register, whose value is the size of its file. For the files that all clients change,
+it is their mtime: during a truncation, the kernel shows no larger size than the one before it.
 """
 
 from __future__ import annotations
@@ -38,15 +39,16 @@ class Paths(Workload):
         await client.fs.mkdir(TOP, exist_ok=True)
         for path in SHARED:
             await client.fs.mkdir(f"{TOP}/{path.partition('/')[0]}")
-            await client.do("write", 0, client.fs.create(f"{TOP}/{path}"), key=path)
+            await client.fs.create(f"{TOP}/{path}")
+            await client.do("write", 0, client.fs.utime(f"{TOP}/{path}", mtime_ns=0), key=path)
 
     async def step(self, client: Client) -> None:
-        path, size = client.rng.choice(SHARED), client.rng.randrange(1 << 30)
+        path, ns = client.rng.choice(SHARED), client.rng.randrange(1 << 30)
         if client.mount is None:
-            await client.do("write", size, client.fs.truncate(f"{TOP}/{path}", size), key=path)
+            await client.do("write", ns, client.fs.utime(f"{TOP}/{path}", mtime_ns=ns), key=path)
             await asyncio.sleep(PAUSE_S)
             return
-        await client.do("write", size, _on_mount(client, os.truncate, path, size), key=path)
+        await client.do("write", ns, _on_mount(client, _touch, path, ns), key=path)
         job = f"{client.name}/{client.new_value()}"
         try:
             await _run_job(client, job)
@@ -55,7 +57,7 @@ class Paths(Workload):
 
     async def finish(self, client: Client) -> None:
         for path in SHARED:
-            await client.do("read", None, _stored_size(client, path), key=path, shown=_same)
+            await client.do("read", None, _stored(client, path), key=path, shown=_same)
 
 
 async def _run_job(client: Client, job: str) -> None:
@@ -84,9 +86,9 @@ async def _run_job(client: Client, job: str) -> None:
         with suppress(NotFound):
             await _on_mount(client, rng.choice(_HARMFUL), outdated)
             client.note("read", "a file that was changed", key=outdated)
-        await client.do("read", None, _stored_size(client, path), key=path, shown=_same)
+        await client.do("read", None, _stored(client, path), key=path, shown=_same)
         for one in (outdated, path, path, rng.choice(SHARED)):
-            await client.do("read", None, _on_mount(client, _size, one), key=one, shown=_same)
+            await client.do("read", None, _shown(client, one), key=one, shown=_same)
 
 
 async def _move_elsewhere(client: Client, old: str, new: str) -> None:
@@ -106,11 +108,16 @@ def _same(value: object) -> object:
     return value
 
 
-async def _stored_size(client: Client, path: str) -> int | str:
+async def _stored(client: Client, path: str) -> int | str:
     try:
-        return (await client.fs.stat(f"{TOP}/{path}")).size
+        attr = await client.fs.stat(f"{TOP}/{path}")
     except NotFound:
         return ABSENT
+    return attr.mtime_ns if path in SHARED else attr.size
+
+
+def _shown(client: Client, path: str) -> Awaitable[object]:
+    return _on_mount(client, _stat, path, "st_mtime_ns" if path in SHARED else "st_size")
 
 
 # ---------------------------------------------------------------- system calls
@@ -124,11 +131,15 @@ def _on_mount(
     )
 
 
-def _size(path: Path) -> int | str:
+def _stat(path: Path, field: str) -> object:
     try:
-        return path.stat().st_size
+        return getattr(path.stat(), field)
     except FileNotFoundError:
         return ABSENT
+
+
+def _touch(path: Path, ns: int) -> None:
+    os.utime(path, ns=(ns, ns))
 
 
 def _append(path: Path) -> None:
