@@ -121,6 +121,9 @@ _Confirmed = Query | Renew | OpenWatch | PollRecalls | GetStream | OpenImage
 NO_SPACE: Final = "no space: it stores nothing while less than half of its reserve is free"
 """Begins the reason why a node with a full disk is not ready."""
 
+STATUS_S: Final = 0.05
+"""The greatest age of a reused status."""
+
 RENEWALS_TOGETHER: Final = 32
 """With more sessions than this, up to so many renewals wait for each other."""
 
@@ -189,6 +192,9 @@ class Freshness:
 
 class Service:
     """The `Handler` of a shard's RPC port."""
+
+    _status: tuple[object, StatusReply] | None = None
+    """The last answer of `_recent_status`, with its key."""
 
     def __init__(
         self,
@@ -338,7 +344,8 @@ class Service:
             self._watches.check(body)
             self._reads.append((call, body))
         elif isinstance(body, Status):
-            call.answer(self.status() if caller is None else public_status(self.status()))
+            status = self._recent_status() if call.role == Role.CLIENT else self.status()
+            call.answer(status if caller is None else public_status(status))
         elif isinstance(body, ListClients):
             call.answer(self.clients.page(body, call.connection, self._admins.keyring.record))
         elif isinstance(body, FetchKeyring):
@@ -778,6 +785,13 @@ class Service:
         # The first command of a further shard moves its version to that shard's range.
         if before and now_s > since_s and shard_of(before) == shard_of(version):
             self._commands_per_s = round((version - before) / (now_s - since_s))
+
+    def _recent_status(self) -> StatusReply:
+        """Return the status. In a fleet, reuse it for a moment, because all clients ask at once."""
+        key = self._now_s() // STATUS_S, self._machine.version, self.leader_node()
+        if self._status is None or self._status[0] != key or self._ages.live <= RENEWALS_TOGETHER:
+            self._status = key, self.status()
+        return self._status[1]
 
     def status(self) -> StatusReply:
         """Return this node's status. Call it between entries."""
