@@ -125,8 +125,9 @@ class BusyLoop(Loop):
         async def shake_hands():
             self.charge(4 * self.costs.socket_s)  # accepting it
             try:
-                async with self._queues[far.process].turn(str(near.process.machine)):
-                    if not near.is_closing():
+                queue = self._queues[far.process]
+                async with queue.turn(str(near.process.machine), near.is_closing) as is_wanted:
+                    if is_wanted:
                         self.handshakes += 1
                         self.charge(self.costs.handshake_s)
                         far.serve(far.server.factory())

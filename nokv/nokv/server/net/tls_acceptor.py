@@ -133,8 +133,9 @@ class TlsAcceptor:
             self._silent.pop(accepted, None)
             if shard and self._pass_on is not None and self._pass_on(shard, accepted.fileno()):
                 return
-            async with self._queue.turn(str(accepted.getpeername()[:1])):
-                if _has_left(accepted):
+            host = str(accepted.getpeername()[:1])
+            async with self._queue.turn(host, lambda: _has_left(accepted)) as is_wanted:
+                if not is_wanted:
                     return
                 self.handshakes_total += 1
                 await asyncio.get_running_loop().connect_accepted_socket(

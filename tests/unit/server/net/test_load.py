@@ -10,7 +10,7 @@ from nokv.server.net.turns import TURN_S, Turns
 
 
 async def shake_hands(queue, host, begun):
-    async with queue.turn(host):
+    async with queue.turn(host, lambda: False):
         begun.append(host)
         await (asyncio.Event().wait() if host == "stranger" else asyncio.sleep(0))
 
@@ -22,6 +22,21 @@ def test_a_burst_of_handshakes_waits_and_all_succeed(monkeypatch):
         queue, begun = HandshakeQueue(Limits(1, 200, 4, 1)), []
         await asyncio.gather(*(shake_hands(queue, host, begun) for host in "a" * 100 + "b" * 100))
         assert "".join(begun) == "ab" * 100
+
+    asyncio.run(main())
+
+
+def test_connections_that_have_left_delay_no_handshake():
+    async def main():
+        queue = HandshakeQueue(Limits(1, 200, 4, 1))
+
+        async def wait(has_left):
+            async with queue.turn("a", lambda: has_left) as is_wanted:
+                return is_wanted
+
+        tasks = [asyncio.create_task(wait(number < 100)) for number in range(101)]
+        await tasks[0]
+        assert [one.result() for one in tasks] == [False] * 100 + [True]
 
     asyncio.run(main())
 
