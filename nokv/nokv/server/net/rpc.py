@@ -83,7 +83,7 @@ TURN_REQUESTS_MAX: Final = 512
 
 LOOKAHEAD_FRAMES: Final = 16
 LOOKAHEAD_BYTES: Final = 64 * 1024
-"""A waiting connection is read this far, so that a renewal can overtake its other requests."""
+"""A waiting connection is read this far, so that renewals and pings can overtake other requests."""
 
 STREAM_ERROR_ID: Final = 0
 """Id of what belongs to no request. After such an error, the server closes the connection."""
@@ -175,9 +175,13 @@ class _Head(Lenient, frozen=True):
 _head_decoder = msgspec.msgpack.Decoder(_Head)
 
 
-def _is_renewal(data: bytes) -> bool:
+def _is_urgent(data: bytes) -> bool:
+    """Return whether a frame keeps a session or the connection alive."""
     try:
-        return len(data) <= LOOKAHEAD_BYTES and type(request_codec.decode(data).body) is Renew
+        return len(data) <= LOOKAHEAD_BYTES and type(request_codec.decode(data).body) in (
+            Renew,
+            Ping,
+        )
     except BadRequest:
         return False
 
@@ -210,8 +214,8 @@ class RpcServer:
         """Connections without a hello -> bytes received; oldest first."""
         self.intake: Final = Turns(now_s)
         """Reads the requests of connections that have no share."""
-        self.renewals: Final = Turns(now_s)
-        """Reads their renewals, because the wait for `intake` can outlast a session."""
+        self.urgent: Final = Turns(now_s)
+        """Reads their renewals and pings, because the wait for `intake` can outlast a session."""
         self.deadlines: Final = Deadlines(now_s, self._missed)
         self.hellos: Final = Deadlines(now_s, Connection.hello_is_late)
         self.shard: Final = shard
@@ -455,7 +459,7 @@ class Connection(asyncio.Protocol):
         server.strangers.pop(self, None)
         server.hellos.remove(self, self._hello_due_s)
         server.intake.forget(self)
-        server.renewals.forget(self)
+        server.urgent.forget(self)
         server.clients.leave(self)
         if server.tokens is not None:
             server.tokens.leave(self, self._use)
@@ -536,23 +540,23 @@ class Connection(asyncio.Protocol):
             server.intake.add(self, self._take_turn)
 
     def _look_ahead(self, frames: list[bytes]) -> None:
-        """Let a renewal among new frames skip the queue, or stop reading if too many wait."""
+        """Let new renewals and pings skip the queue, or stop reading if too many wait."""
         server, backlog = self._server, self._backlog
         if len(backlog) > LOOKAHEAD_FRAMES or sum(map(len, backlog)) > LOOKAHEAD_BYTES:
             self._pause_reading()
-        elif self.greeted and any(map(_is_renewal, frames[-len(backlog) :])):
+        elif self.greeted and any(map(_is_urgent, frames[-len(backlog) :])):
             if share := server.shares and server.shares.of(self.caller):
-                share.take(self._take_renewal, is_urgent=True)
+                share.take(self._take_urgent, is_urgent=True)
             else:
-                server.renewals.add(self, self._take_renewal)
+                server.urgent.add(self, self._take_urgent)
 
-    def _take_renewal(self) -> None:
-        """Handle the first waiting renewal. It does not depend on the requests before it."""
-        data = next(filter(_is_renewal, islice(self._backlog, LOOKAHEAD_FRAMES)), None)
-        if data is not None and self._has_room():
-            self._backlog.remove(data)
-            self._take_one(data, self._server.now_s())
-            self._server.handler.end_of_batch()
+    def _take_urgent(self) -> None:
+        """Handle the waiting renewals and pings. They do not depend on earlier requests."""
+        for data in list(filter(_is_urgent, islice(self._backlog, LOOKAHEAD_FRAMES))):
+            if data in self._backlog and self._has_room():  # a refusal empties the backlog
+                self._backlog.remove(data)
+                self._take_one(data, self._server.now_s())
+        self._server.handler.end_of_batch()
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and self._transport is not None:

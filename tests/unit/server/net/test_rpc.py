@@ -456,7 +456,7 @@ def test_a_client_is_told_of_the_end_and_of_its_own_deadline() -> None:
     run(test)
 
 
-def test_a_renewal_overtakes_the_requests_that_wait_for_their_turn() -> None:
+def test_renewals_and_pings_overtake_the_requests_that_wait_for_their_turn() -> None:
     async def test(server: RpcServer, echo: Echo, address: str) -> None:
         connection = await RpcConnection.connect(address, Hello(PROTOCOL))
         echo.handle = lambda call, _: call.answer(Pong())
@@ -465,6 +465,7 @@ def test_a_renewal_overtakes_the_requests_that_wait_for_their_turn() -> None:
         for number in range(3):
             waiting.append(connection.send(Status(), timeout_s=30))
             assert await connection.call(Renew(Marks(1, number, 1, 1))) == Pong()
+            assert await connection.call(Ping()) == Pong()
         assert not any(one.done() for one in waiting)
         server.intake._may_run = lambda: True
         server.intake.resume()
