@@ -444,7 +444,8 @@ class RpcConnection(asyncio.Protocol):
         else:
             data = frame(request_codec.encode(request))
         answer: asyncio.Future[ResponseBody] = self._loop.create_future()
-        expected_s = now_s + (min(RENEWAL_WAIT_S, left_ms / 4000) if type(body) is Renew else 0.0)
+        is_kept = type(body) is Renew or (type(body) is PollRecalls and body.waits)
+        expected_s = now_s + (min(RENEWAL_WAIT_S, left_ms / 4000) if is_kept else 0.0)
         if not self._calls or expected_s < self._awaited_s:
             self._awaited_s = expected_s
         if type(body) is not Ping:
