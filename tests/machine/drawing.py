@@ -235,8 +235,8 @@ class Drawing:
         if self.chance(RARE):
             shown |= {*self._sessions, NOBODY}
         found = [i for i in forest.inodes.values() if forest.owner_session(i) in shown]
-        # Nobody addresses the root of another shard than 0.
-        return [i for i in found if i.key != ROOT] if self.shard else found
+        # Nobody addresses the root of another shard than 0, but it may have nothing else.
+        return [i for i in found if i.key != ROOT or not self.shard] or found
 
     def _path_to(self, forest: Forest, inode: Inode, *, follow: bool = True) -> At:
         """The address of an inode from some root above it: of its view, or of one further up."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import hypothesis
 import pytest
 from tests.machine.bugs import BUGS
@@ -11,6 +13,8 @@ from tests.machine.running import focused
 from tests.machine.shrinking import play
 from tests.machine.stateful import drive
 from tests.machine.world import World
+
+from nokv.types.shards import EndTree
 
 CHECKS = {
     "patch_cuts": World.check_publishes,
@@ -31,6 +35,18 @@ def test_model_and_state_machine_agree():
 @pytest.mark.long
 def test_they_agree_on_the_history():
     drive(focused("moments"), max_examples=hypothesis.settings.default.max_examples // 8)
+
+
+@pytest.mark.more
+def test_each_rule_works_in_a_shard_that_has_lost_its_last_tree(monkeypatch):
+    monkeypatch.setattr("tests.machine.rules.readdress", lambda *_: ())  # so the tree is empty
+    for seed, run in enumerate(OperatorMachine.rules().values()):
+        example = OperatorMachine(seed)
+        with closing(example.world):
+            example.start(shard=1)
+            assert not example.act(EndTree(1)).code
+            run(example, example.draw)
+            example.finish()
 
 
 class Noticed(Exception):
