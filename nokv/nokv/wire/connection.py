@@ -54,6 +54,7 @@ from nokv.wire.rpc import (
     RequestBody,
     ResponseBody,
     Role,
+    Status,
     request_codec,
     response_codec,
 )
@@ -80,7 +81,9 @@ _SWEEP_S: Final = 0.02
 
 QUIET_MIN_S: Final = 0.3
 QUIET_MAX_S: Final = 3.0
-"""A node is suspect after so much silence. A slow one gets longer, since pings add to its load."""
+"""A node is suspect after so much silence. It grows while the node answers only pings."""
+SLOW_MAX_S: Final = 7.5
+"""Timeouts grow with a node's delay up to this one, because pings and retries add to its load."""
 
 _WRITE_BUFFER_BYTES: Final = 1024 * 1024
 
@@ -147,7 +150,7 @@ class RpcConnection(asyncio.Protocol):
         self._awaited_s = self._asked_s = 0.0
         """Since when any answer is expected, and that to the last call other than a ping."""
         self._took_s = 0.0
-        """How long the last read or command took."""
+        """How long the last read, command or status took; at most SLOW_MAX_S."""
         self._shard = shard
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
@@ -317,6 +320,10 @@ class RpcConnection(asyncio.Protocol):
         """Number of open streams."""
         return len(self._streams)
 
+    def attempt_s(self, usual_s: float) -> float:
+        """Return the timeout of a request that is then repeated. A slow node gets longer."""
+        return max(usual_s, 4 * self._took_s)
+
     async def call(self, body: RequestBody, *, timeout_s: float = 30.0) -> ResponseBody:
         """Send one request and return its answer.
 
@@ -464,7 +471,12 @@ class RpcConnection(asyncio.Protocol):
         return answer
 
     def _patience_s(self, waited_s: float) -> float:
-        return min(QUIET_MAX_S, max(QUIET_MIN_S, 2 * self._took_s, waited_s))
+        return max(QUIET_MIN_S, 2 * self._took_s, min(QUIET_MAX_S, waited_s))
+
+    def _measure(self, call: _Call) -> None:
+        """Note how long a node has kept a call waiting, while it was certainly alive."""
+        if call.kind in (Query, Propose, Status) and self.heard_s >= call.sent_s:
+            self._took_s = min(SLOW_MAX_S, self.heard_s - call.sent_s)
 
     def _sweep_at(self, due_s: float) -> None:
         if self._sweeper is not None:
@@ -494,6 +506,7 @@ class RpcConnection(asyncio.Protocol):
         for number in late:
             call = self._settle(number)
             assert call is not None, "a call disappeared during the check"
+            self._measure(call)
             if not call.answer.done():
                 message = f"{self.address} did not answer in time"
                 call.answer.set_exception(DeadlineExceeded(message))
@@ -552,8 +565,7 @@ class RpcConnection(asyncio.Protocol):
                 call.answer.set_exception(error_of(body))
         elif call is not None and not call.answer.done():
             call.answer.set_result(body)
-            if call.kind in (Query, Propose):
-                self._took_s = self.heard_s - call.sent_s
+            self._measure(call)
         elif not response.id and isinstance(body, HelloReply):
             self.news = body
             self.on_news()

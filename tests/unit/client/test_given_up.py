@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.unit.client.copying.test_copies import many_chunks
@@ -158,6 +159,16 @@ def test_cancelled_in_any_turn_of_an_upload(times: int) -> None:
         mine = await fs._core.session(20.0)
         await mine.renew(20)
         assert cluster.session(mine.id).watermark == mine.uploads.watermark > 1
+
+    run(test)
+
+
+def test_an_upload_waits_for_its_number_until_its_own_deadline() -> None:
+    async def test(_: Cluster, fs: AsyncClient) -> None:
+        session = await fs._core.session(20.0)
+        with mock.patch.object(session.stream, "submit", wraps=session.stream.submit) as submit:
+            session.uploads.settled(await session.take_upload(110))
+        assert submit.call_args.kwargs["timeout_s"] == 110
 
     run(test)
 

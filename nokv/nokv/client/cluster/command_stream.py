@@ -299,10 +299,11 @@ class CommandStream:
         """Send a batch. This needs a task only if the connection has no room for it."""
         body = Propose(tuple([call.data for call in batch]))
         answer: asyncio.Future[ResponseBody]
+        attempt_s = connection.attempt_s(ATTEMPT_S)
         if connection.full or connection.closed:
-            answer = self._loop.create_task(connection.call(body, timeout_s=ATTEMPT_S))
+            answer = self._loop.create_task(connection.call(body, timeout_s=attempt_s))
         else:
-            answer = connection.send(body, timeout_s=ATTEMPT_S)
+            answer = connection.send(body, timeout_s=attempt_s)
         self._batches.add(answer)
         answer.add_done_callback(partial(self._delivered, connection, batch, self._loop.time()))
 

@@ -12,7 +12,7 @@ import logging
 import math
 import random
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -181,6 +181,8 @@ class Router:
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
         self._leader: Node | None = None
+        self._slow: Node | None = None
+        """The leader that has just missed a deadline. It is asked again if nobody names another."""
         self._home: Node | None = None
         """The random node for reads of snapshots. After a failed read: the one that answered."""
         self._missed_leader_s = -math.inf
@@ -435,7 +437,7 @@ class Router:
             return
         if node is None or (node.connection is not None and node.connection is not connection):
             return
-        self._leader = None
+        self._leader, self._slow = None, node if isinstance(error, DeadlineExceeded) else None
         if isinstance(error, NotLeader) and connection.leader:
             hinted = self._nodes.resolve(connection.leader)
             if hinted is not node:
@@ -489,6 +491,9 @@ class Router:
             self.credential.check()
             if self._leader is None:
                 self._leader = await self._ask_for_leader() or self._leader
+            slow, self._slow = self._slow, None
+            if self._leader is None and slow is not None and slow.live and not slow.is_silent:
+                self._leader = slow  # its status waits behind other requests, unlike a renewal
             if self._leader is not None:
                 try:
                     async with asyncio.timeout(wait_s):
@@ -583,7 +588,7 @@ class Router:
             connection = await self.find_leader(max(0.001, end - loop.time()), of_s or timeout_s)
             left_s = max(0.001, end - loop.time())
             try:
-                return await connection.call(body, timeout_s=min(left_s, READ_ATTEMPT_S))
+                return await _attempt(connection, body, left_s)
             except PASSING as error:
                 self.doubt(connection, error)
                 pause = backoff_s(attempt, self._rng)
@@ -683,7 +688,7 @@ class Router:
         connection = self.pick(is_past=is_past, leases=leases) if node is None else node.live
         if connection is not None and not self.throttle.gap_s:
             try:
-                reply = await connection.call(query, timeout_s=min(timeout_s, READ_ATTEMPT_S))
+                reply = await _attempt(connection, query, timeout_s)
             except PASSING as error:
                 if isinstance(error, Overloaded) and not self.throttle.gap_s:
                     self.throttle.refused(math.inf)
@@ -763,9 +768,7 @@ class Router:
                 connection = await self.connection(node)
         sent_s = asyncio.get_running_loop().time()
         try:
-            reply = await connection.call(
-                query, timeout_s=min(max(0.001, end_s - sent_s), READ_ATTEMPT_S)
-            )
+            reply = await _attempt(connection, query, max(0.001, end_s - sent_s))
         except NokvError as error:
             if isinstance(error, Overloaded):
                 self.throttle.refused(sent_s)
@@ -857,6 +860,13 @@ class Router:
                     return True
                 connection.give_up_reads()
         return await is_silent()
+
+
+def _attempt(
+    connection: RpcConnection, body: RequestBody, left_s: float
+) -> Awaitable[ResponseBody]:
+    """Send a request that the caller repeats if it times out."""
+    return connection.call(body, timeout_s=min(left_s, connection.attempt_s(READ_ATTEMPT_S)))
 
 
 def _no_answer(reasons: Mapping[str, str]) -> Unavailable:

@@ -24,7 +24,7 @@ from nokv.client.cluster.command_stream import AGAIN, CommandStream
 from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.cluster.node_routing import Router
 from nokv.client.cluster.read_versions import ReadVersions
-from nokv.client.cluster.upload_numbers import UploadNumbers
+from nokv.client.cluster.upload_numbers import LEASE_TIMEOUT_S, UploadNumbers
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -271,7 +271,7 @@ class Session:
 
     # ------------------------------------------------------------ uploads
 
-    async def take_upload(self, deadline_s: float | None = None) -> int:
+    async def take_upload(self, deadline_s: float = LEASE_TIMEOUT_S) -> int:
         """Return a new upload number, which is in flight until `uploads.settled`.
 
         Raises:
@@ -279,8 +279,8 @@ class Session:
             NokvError: the errors of LeaseUploads.
         """
         self.check()
-        if deadline_s is None or deadline_s >= _LEASE_TIMEOUT_S:
-            return await self.uploads.take()
+        if deadline_s >= LEASE_TIMEOUT_S:
+            return await self.uploads.take(deadline_s)
         try:
             async with asyncio.timeout(deadline_s):
                 return await self.uploads.take()
@@ -288,13 +288,13 @@ class Session:
             message = f"the upload could not begin within {deadline_s:g} s; nothing was changed"
             raise DeadlineExceeded(message, hint="check the nodes: nokv status") from None
 
-    async def _lease_uploads(self, count: int) -> None:
+    async def _lease_uploads(self, count: int, timeout_s: float) -> None:
         attempt = 0
         while True:
             if self.stream.full:
-                await self.stream.room(_LEASE_TIMEOUT_S)
+                await self.stream.room(timeout_s)
             result = await self.stream.submit(
-                LeaseUploads(count), timeout_s=_LEASE_TIMEOUT_S, on_settled=self._leased
+                LeaseUploads(count), timeout_s=timeout_s, on_settled=self._leased
             )
             if result.code == 0:
                 return
@@ -327,8 +327,6 @@ class Session:
         if isinstance(outcome, Result) and isinstance(outcome.value, Leased):
             self.uploads.leased(outcome.value)
 
-
-_LEASE_TIMEOUT_S: Final = 30.0
 
 WINDOW_WAIT_S: Final = 30.0
 """How long all uploads together wait for an old one that blocks the window."""

@@ -11,6 +11,7 @@ from nokv.types.results import Leased
 BLOCK_MIN: Final = 16
 BLOCK_MAX: Final = 1024
 """Numbers per lease. The size doubles each time a block is used up."""
+LEASE_TIMEOUT_S: Final = 30.0
 
 
 class UploadNumbers:
@@ -20,11 +21,11 @@ class UploadNumbers:
     none was sent, when all its puts have ended.
 
     Args:
-        lease: leases that many numbers from the cluster. It must pass them to `leased` before it
-            returns, even if it is cancelled meanwhile.
+        lease: leases that many numbers from the cluster, with a timeout. It must pass them to
+            `leased` before it returns, even if it is cancelled meanwhile.
     """
 
-    def __init__(self, lease: Callable[[int], Awaitable[None]]) -> None:
+    def __init__(self, lease: Callable[[int, float], Awaitable[None]]) -> None:
         self._lease = lease
         self._next = 0
         """The next unused number; 0 before the first lease."""
@@ -44,7 +45,7 @@ class UploadNumbers:
         """The smallest number in flight, or the next unused one; 0 before the first lease."""
         return min(self._in_flight, default=self._next)
 
-    async def take(self) -> int:
+    async def take(self, timeout_s: float = LEASE_TIMEOUT_S) -> int:
         """Return a new number, which is now in flight.
 
         Raises:
@@ -53,7 +54,7 @@ class UploadNumbers:
         if self._next == self._end:
             async with self._leasing:
                 while self._next == self._end:
-                    await self._lease(self._block)
+                    await self._lease(self._block, timeout_s)
         number = self._next
         self._next += 1
         self._in_flight.add(number)

@@ -29,7 +29,7 @@ from nokv.errors import (
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
-from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Query
+from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Propose, Query, Status
 
 SHORT = ClientConfig(deadline_s=0.5)
 
@@ -499,5 +499,40 @@ def test_a_search_for_the_leader_waits_for_its_slow_answer(monkeypatch) -> None:
             (request,) = asked
             node.handle(*request)
             await _until(lambda: router.leader)
+
+    asyncio.run(main())
+
+
+def test_a_leader_that_is_too_busy_for_a_status_still_gets_renewals(monkeypatch) -> None:
+    monkeypatch.setattr(node_routing, "PROBE_TIMEOUT_S", 0.01)
+
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            session, router, node = await fs.core.session(20), fs.core.router, running.nodes[0]
+            node.handle = lambda call, body: type(body) is Status or Node.handle(node, call, body)
+            router.doubt(router.leader, DeadlineExceeded("no answer"))
+            await session.renew(5)
+
+    asyncio.run(main())
+
+
+def test_timeouts_follow_the_delay_of_a_node() -> None:
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            await fs.mkdir("/a")
+            loop, node, allowed_s = asyncio.get_running_loop(), running.nodes[0], []
+            delays_s = iter((3, 0, 0))
+
+            def handle(call, body):
+                if type(body) is Propose:
+                    allowed_s.append(call.deadline_s - call.arrived_s)
+                    loop.time = partial(lambda now, more: now() + more, loop.time, next(delays_s))
+                Node.handle(node, call, body)
+
+            node.handle = handle
+            for _ in range(3):
+                await fs.utime("/a")
+            del node.handle
+            assert [one > 10 for one in allowed_s] == [False, True, False]
 
     asyncio.run(main())

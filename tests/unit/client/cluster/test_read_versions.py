@@ -342,7 +342,7 @@ TestFloorMachine = FloorMachine.TestCase
 def numbers(log: list[int], first: int = 1) -> UploadNumbers:
     state = {"next": first}
 
-    async def lease(count: int) -> None:
+    async def lease(count: int, _: float) -> None:
         log.append(count)
         await asyncio.sleep(0)
         uploads.leased(Leased(state["next"], count))
