@@ -87,7 +87,7 @@ class Context:
         requests: Requests
         if delegates and top.snapshot is None:
             memory.metadata = DirectoryCache(memory.limit_bytes // 2)
-            on_recall = self._on_recall if watches else lambda *_: None
+            on_recall = self._on_recall if watches else None
             requests = DelegatedRequests(fs.core, options, nodes, memory.metadata, on_recall)
         else:
             requests = Requests(fs.core, options)

@@ -81,7 +81,7 @@ class DelegatedRequests(Requests):
         options: Options,
         nodes: Nodes,
         directories: DirectoryCache,
-        on_recall: Callable[[At, int], None],
+        on_recall: Callable[[At, int], None] | None,
     ) -> None:
         super().__init__(core, options)
         limit = max(1, directories.limit_bytes // GRANT_BYTES)
@@ -149,7 +149,7 @@ class DelegatedRequests(Requests):
             for at in delegations.polled(reply, sent_ns):
                 # Recalls from before a pause are long over.
                 if reply.directories and self._resumed.is_set():
-                    if not delegations.is_quiet(at, now_ns):
+                    if self._on_recall and not delegations.is_quiet(at, now_ns):
                         self._on_recall(at, poll.cursor)
                     delegations.back_off(at, now_ns)
             self._resumed.set()
@@ -201,8 +201,9 @@ class DelegatedRequests(Requests):
         finally:
             if not grant.since and delegations.is_current(grant):
                 delegations.end(at)
-                delegations.back_off(at, boot_ns())
-                if version:
+                # A watch ends unless further refusals renew it soon.
+                delegations.back_off(at, boot_ns(), doubles=self._on_recall is None)
+                if version and self._on_recall:
                     self._on_recall(at, version)
 
     def _load_if_worth(self, grant: Grant) -> None:

@@ -27,6 +27,7 @@ LEASE_NS: Final = int(LEASE_S * 1e9)
 NAME_LEASE_NS: Final = int(NAME_LEASE_S * 1e9)
 LATE_NS: Final = int(NAME_LATE_S * 1e9)
 QUIET_NS: Final = int(QUIET_S * 1e9)
+REFUSED_MAX_NS: Final = 60_000_000_000
 
 USE_NS: Final = 50_000_000
 IDLE_NS: Final = 10_000_000_000
@@ -78,8 +79,8 @@ class Delegations:
         self._by_path: dict[tuple[int, int, tuple[bytes, ...]], Grant] = {}
         self._misses: dict[At, tuple[int, int]] = {}
         """Of directories without a grant: the number of reads, and their sum for `Grant.missed`."""
-        self._quiet: dict[At, int] = {}
-        """Directories that are being changed, and until when the mount does not ask for them."""
+        self._quiet: dict[At, tuple[int, int]] = {}
+        """Directories that are being changed: until when the mount does not ask, and how long."""
         self._names: dict[Name, int] = {}
         """The names that the kernel has got from memory, in the order of their ends."""
         self._was_recalled = False
@@ -151,13 +152,15 @@ class Delegations:
 
     def is_quiet(self, at: At, now_ns: int) -> bool:
         """Return whether a directory was changed or refused a moment ago."""
-        return now_ns < self._quiet.get(at, 0)
+        return now_ns < self._quiet.get(at, (0, 0))[0]
 
-    def back_off(self, at: At, now_ns: int) -> None:
-        """Do not ask for a directory for a while, because it is being changed."""
+    def back_off(self, at: At, now_ns: int, *, doubles: bool = False) -> None:
+        """Do not ask for a directory for a while, or for twice as long as the last time."""
         if len(self._quiet) >= NOTED_MAX and at not in self._quiet:
             self._quiet.clear()
-        self._quiet[at] = now_ns + QUIET_NS
+        last_ns = self._quiet.get(at, (0, 0))[1] if doubles else 0
+        length_ns = min(max(QUIET_NS, 2 * last_ns), REFUSED_MAX_NS)
+        self._quiet[at] = now_ns + length_ns, length_ns
 
     def begin(self, at: At, path: At) -> Grant:
         """Note a directory before the cluster is asked, so that a recall can cross the reply."""
