@@ -86,6 +86,9 @@ class Connection:
     def __init__(self, cluster: MemoryCluster, client: int) -> None:
         self._cluster, self._client, self._sent = cluster, client, 0
 
+    def attempt_s(self, usual_s: float) -> float:
+        return usual_s
+
     def send(self, body: RequestBody, **_: float) -> asyncio.Future[ResponseBody]:
         self._sent += 1
         if self._client in self._cluster.dead:
