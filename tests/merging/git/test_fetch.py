@@ -153,8 +153,55 @@ def test_the_owners_private_work_stays_out_of_the_branch(project):
 
 
 @pytest.mark.more
-def test_the_commits_of_a_submodule_arrive(project):
+@pytest.mark.parametrize("then", ["git commit -qam up", "true"])
+def test_the_commits_of_a_submodule_arrive(project, then):
     base = "git -c protocol.file.allow=always submodule -q add $PWD in/lib; git commit -qm lib"
-    found = fetch(project, begin(project, "(cd in/lib; commit a agent); git commit -qam up", base))
+    found = fetch(project, begin(project, f"(cd in/lib; commit a agent); {then}", base))
     script = f"git merge -q {found.ref}; git submodule -q update --no-fetch; cat in/lib/a"
     assert (project.ours(script), len(found.warnings)) == ("agent", 1)
+
+
+@pytest.mark.more
+def test_rules_that_a_sparse_checkout_omits_count_too(project):
+    base = "mkdir d; commit d/x 1; commit .gitignore .env; git sparse-checkout set --no-cone /d/"
+    found = fetch(project, begin(project, "echo 2 | tee d/.env d/y a", base))
+    assert project.ours(f"git diff --name-only HEAD {found.ref}") == "d/y"
+    assert [one.rpartition(": ")[2] for one in found.warnings] == ["a"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("then", ["true", "git add -A; git commit -qm all"])
+def test_a_second_merge_brings_what_the_agent_has_taken_back(project, then):
+    name = begin(project, "echo bad | tee -a a b debug", "echo mine > b")
+    merge = dict(fetch(project, name).next_steps)["merge it"]
+    project.ours(f"git checkout -q b; {merge}; commit d owner")
+    work(project, "echo 0 > a; echo mine > b; rm debug")
+    fetch(project, name)
+    work(project, f"echo good > c; {then}")
+    found = fetch(project, name)
+    project.ours(f"{merge} --no-edit")
+    assert project.ours("ls; cat a b c").split() == ["a", "b", "c", "d", "0", "mine", "good"]
+    assert fetch(project, name).commit == found.commit
+
+
+@pytest.mark.more
+def test_a_second_push_continues_the_first_but_only_for_the_same_copy(project):
+    name = begin(project, "echo 1 > a", "git init -q --bare .git/far; git remote add far .git/far")
+    push = dict(fetch(project, name).next_steps)["push it"]
+    project.ours(push)
+    work(project, "echo 2 > a")
+    fetch(project, name)
+    assert project.ours(f"{push}; git show far/{name}:a") == "2"
+    project.fs.runs.discard(name)
+    project.fs.runs.start(project.repo, name=name, sandboxed=True)
+    assert fetch(project, name).commit == project.ours("git rev-parse HEAD")
+
+
+@pytest.mark.more
+def test_a_copy_that_leaves_its_branch_does_not_revert_it(project):
+    name = begin(project, "echo 1 > a", "commit b owner")
+    merge = dict(fetch(project, name).next_steps)["merge it"]
+    project.ours(merge)
+    work(project, "git reset -q --hard HEAD~; echo 2 > c")
+    assert len(fetch(project, name).warnings) == 1
+    assert project.ours(f"{merge} -q --no-edit; cat b c").split() == ["owner", "2"]

@@ -713,7 +713,8 @@ class Runs(Part):
             NotPermitted: the copy is incomplete.
             NotSupported: there is no repository, or NoKV does not parse it.
         """
-        from nokv.client.versions.fetching.fetch import Fetch  # dulwich loads slowly
+        from nokv.client.versions.fetching.branch import Copy  # dulwich loads slowly
+        from nokv.client.versions.fetching.fetch import Fetch
 
         run, snapshots = await self.get(name), Snapshots(self._core, self._options)
         if not force and await self.is_incomplete(name):
@@ -732,7 +733,7 @@ class Runs(Part):
                 states.append(await self._pin(at, pin, original))
                 stack.push_async_callback(snapshots.delete, pin)
             home = await self._core.shards.core(shard_of(states[0].version))
-            found = await Fetch(home, self._options, run.name).run(
+            found = await Fetch(home, self._options, Copy(run.name, run.created_ns)).run(
                 [(At(one.view, one.inode), one.version) for one in states],
                 Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
                 checkout,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from itertools import islice
+from typing import NamedTuple
 
 from dulwich.objects import Commit
 
@@ -23,20 +24,38 @@ from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming
 from nokv.errors import quoted
 
 _TRUNKS = b"refs/heads/main", b"refs/heads/master"
+_MESSAGE = b"Add the uncommitted work of copy %b\n\nNoKV-Copy: %d\n"
+
+
+class Copy(NamedTuple):
+    """Identifies a private copy. A later one can have the same name."""
+
+    name: str
+    created_ns: int
 
 
 class Branch:
     """Blocks while it reads. Raises ValueError for damage, and ResultTooLarge.
 
     Args:
-        name: of the copy.
+        copy: the commits of its fetches name it.
         trees: the copy when it began, the copy now, and the original.
         sides: their repositories.
         changed: the paths at and below which the first two may differ.
+        submodules: the new tips of those that were fetched by themselves; empty if unchanged.
     """
 
-    def __init__(self, name: str, trees: Trees, sides: Sides, changed: set[bytes]) -> None:
-        self._sides, self._label = sides, plain_name(name.encode())
+    def __init__(
+        self,
+        copy: Copy,
+        trees: Trees,
+        sides: Sides,
+        changed: set[bytes],
+        submodules: dict[bytes, bytes],
+    ) -> None:
+        self._sides, self._submodules = sides, submodules
+        self._label = plain_name(copy.name.encode())
+        self._message = _MESSAGE % (self._label, copy.created_ns)
         _, source, target = sides
         theirs, ours = (Objects(one.folder, target.form) for one in (source, target))
         self.transfer = Transfer(theirs, ours, target.shallow, strictly=True)
@@ -47,25 +66,47 @@ class Branch:
         self._files = Uncommitted(trees, sides, self._settings, self.transfer)
         self.ref = b"%b/%b/work" % (layout.KEPT_REFS, self._label)
         self.old = resolve(target.refs, self.ref)
+        self._continued, self._is_rewritten = self._used_commits()
         self.tip = self._with_uncommitted(changed)
         self.kept = self._keep()
         """The name and the id of each further ref."""
 
+    def _used_commits(self) -> tuple[list[bytes], bool]:
+        """Return the newest commits of earlier fetches that the owner has merged or pushed.
+
+        The new tip must continue them, or a merge would keep what the copy has taken back since.
+        It cannot continue one whose parent the copy has rewritten, because that would revert the
+        parent. The second result is whether such a commit exists.
+        """
+        refs, history = self._sides.target.refs, self._history
+        tips = (resolve(refs, one) for one in refs if one.startswith(self.ref))
+        earlier = history.beyond(tips, [self._head])
+        made = {name for name, one in earlier.items() if one.message == self._message}
+        owned = (one for one in refs if one.startswith((b"HEAD", b"refs/heads/", b"refs/remotes/")))
+        known = (resolve(refs, one) for one in owned if not one.startswith(layout.KEPT_REFS + b"/"))
+        used = made - history.beyond(made, known).keys()
+        used -= {parent for name in used for parent in earlier[name].parents}
+        continued = [one for one in used if history.beyond([one], [self._head]).keys() <= made]
+        return sorted(continued), len(continued) < len(used)
+
     def _with_uncommitted(self, changed: set[bytes]) -> bytes:
-        base, history = self._sides.base, self._history
-        committed = history.changes(resolve(base.refs), self._head)
-        head, old = history.commit(self._head), history.commit(self.old)
-        tree = self._files.tree(head[1].tree if head else b"", changed, {*committed})
-        if head and head[1].tree == tree:
-            return self._head
-        parents = [self._head] * bool(head)
-        if old and (old[1].tree, old[1].parents) == (tree, parents):
+        history, first = self._history, resolve(self._sides.base.refs)
+        tips = self._head, *self._continued
+        committed = {path for one in tips for path in history.changes(first, one)}
+        head = history.commit(self._head)
+        tree = self._files.tree(head[1].tree if head else b"", changed, committed, self._submodules)
+        is_new = self._head in history.beyond([self._head], self._continued)
+        parents = [self._head] * is_new + self._continued
+        commits = [one for _, one in filter(None, map(history.commit, parents))]
+        if [one.tree for one in commits] == [tree]:
+            return parents[0]
+        old = history.commit(self.old)
+        if old and (old[1].tree, old[1].parents, old[1].message) == (tree, parents, self._message):
             return self.old
-        when = max(int(time.time()), head[1].commit_time if head else 0)
+        when = max([int(time.time()), *(one.commit_time for one in commits)])
         who = b"%b %d %b" % (self._settings.author, when, time.strftime("%z").encode())
         lines = [b"tree " + tree, *(b"parent " + one for one in parents)]
-        lines += [b"author " + who, b"committer " + who, b""]
-        lines += [b"Add the uncommitted work of copy " + self._label, b""]
+        lines += [b"author " + who, b"committer " + who, b"", self._message]
         return self.transfer.add(Raw(COMMIT, b"\n".join(lines)))
 
     def _keep(self) -> dict[bytes, bytes]:
@@ -82,8 +123,8 @@ class Branch:
             or (self._history.commit(value) or (b"",))[0] != value  # or it is a tag
         }
 
-    def report(self, submodules: set[bytes]) -> Fetched:
-        """Describe the branch. `submodules` are the folders that were fetched by themselves."""
+    def report(self) -> Fetched:
+        """Describe the branch."""
         target = self._sides.target
         ref, *kept = (one.removeprefix(b"refs/remotes/").decode() for one in (self.ref, *self.kept))
         commits = self._history.beyond([self.tip], [resolve(target.refs)])
@@ -107,18 +148,24 @@ class Branch:
             self.tip != self._head,
             tuple(shown_commit(*one) for one in islice(commits.items(), COMMITS_MAX)),
             tuple(kept),
-            tuple(self._warnings(commits, submodules)),
+            tuple(self._warnings(commits)),
             steps * bool(commits),
         )
 
-    def _warnings(self, commits: dict[bytes, Commit], submodules: set[bytes]) -> Iterator[str]:
+    def _warnings(self, commits: dict[bytes, Commit]) -> Iterator[str]:
         added: set[bytes] = set()
         for name, one in commits.items():
             changes = self._history.changes(next(iter(one.parents), b""), name)
             added.update(path for path, value in changes.items() if value)
         text = "the commits add paths that you ignore, and git merge would overwrite yours"
         yield from naming(text, [*filter(self._files.is_ignored, added)])
+        submodules = {one + b"/" for one in self._submodules}
         for reason, paths in self._files.left_out.items():
             yield from naming(f"changes remain in the copy, because {reason}", paths - submodules)
+        if self._is_rewritten:
+            yield (
+                "the copy has left commits that you have merged or pushed,"
+                " so git merge keeps their changes"
+            )
         if self._sides.source.unfinished:
             yield "the copy is within a merge or rebase, so files may have conflict markers"

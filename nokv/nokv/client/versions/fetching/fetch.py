@@ -13,13 +13,13 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.diff import Difference
-from nokv.client.versions.fetching.branch import Branch
+from nokv.client.versions.fetching.branch import Branch, Copy
 from nokv.client.versions.fetching.local_folder import LocalFolder, Vanished
 from nokv.client.versions.fetching.local_writer import LocalWriter
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.git import layout
-from nokv.client.versions.git.checkout import Checkout
+from nokv.client.versions.git.checkout import Checkout, resolve
 from nokv.client.versions.merging.repositories.commits import new_large_files, object_files
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.reading import Reading
@@ -37,10 +37,10 @@ _Files = Iterable[tuple[bytes, bytes | Path]]
 
 
 class Fetch:
-    """One fetch of the copy `name`. `core` speaks with its shard."""
+    """One fetch of a copy. `core` speaks with its shard."""
 
-    def __init__(self, core: Core, options: Options, name: str) -> None:
-        self._core, self._options, self._name = core, options, name
+    def __init__(self, core: Core, options: Options, copy: Copy) -> None:
+        self._core, self._options, self._copy = core, options, copy
         self._reading = Reading()
 
     async def run(
@@ -71,8 +71,8 @@ class Fetch:
             raise self._refusal(error.message) from None
 
     def _refusal(self, reason: str, kind: type[NokvError] = NotSupported) -> NokvError:
-        hint = f"get its files as a patch: nokv run --diff {self._name} --patch"
-        return kind("copy {} cannot be fetched: {}", self._name, reason, hint=hint)
+        hint = f"get its files as a patch: nokv run --diff {self._copy.name} --patch"
+        return kind("copy {} cannot be fetched: {}", self._copy.name, reason, hint=hint)
 
     def _locally(
         self, base: StoredFolder, copy: StoredFolder, checkout: Path, changed: set[bytes]
@@ -88,17 +88,17 @@ class Fetch:
     ) -> Fetched:
         """Fetch the repository, and its submodules that have new objects."""
         tops = base, copy, original
-        warnings, behind, fetched = list[str](), set[bytes](), set[bytes]()
+        warnings, behind, fetched = list[str](), set[bytes](), dict[bytes, bytes]()
         stores = [one for one in _below(b".git/modules", changed) if b"/objects/" in one]
-        for name in sorted(
-            {one.partition(b"/objects/")[0].removesuffix(b"/lfs") for one in stores}
-        ):
+        names = {one.partition(b"/objects/")[0].removesuffix(b"/lfs") for one in stores}
+        for name in sorted(names, reverse=True):  # each before the one that contains it
             if work := _working_folder(original, git := b".git/modules/" + name):
                 with suppress(NotSupported, ValueError):
-                    inner = self._fetch_one(tops, work, git, changed, set())
+                    inner = self._fetch_one(tops, work, git, changed, fetched)
                     texts = f"it has got {inner.ref} too; push that first", *inner.warnings
                     warnings += (f"submodule {decode_name(work)}: {text}" for text in texts)
-                    fetched.add(work + b"/")
+                    first = resolve(Checkout(base.below(git)).refs)
+                    fetched[work] = b"" if inner.commit.encode() == first else inner.commit.encode()
                     continue
             behind.add(name)
         warnings += naming("the commits of submodules remain in the copy", behind)
@@ -115,7 +115,7 @@ class Fetch:
         work: bytes,
         path: bytes,
         changed: set[bytes],
-        submodules: set[bytes],
+        submodules: dict[bytes, bytes],
     ) -> Fetched:
         """Fetch the repository at `path`, whose working files are at `work`."""
         base, copy, original = tops
@@ -127,8 +127,9 @@ class Fetch:
         if reason := sides.unsupported(is_trusted=False):
             raise self._refusal(reason)
         trees = (base.below(work), copy.below(work), original.below(work)) if work else tops
-        branch = Branch(self._name, trees, sides, _below(work, changed) if work else changed)
-        found, own = branch.report(submodules), _below(path, changed)
+        links = {one: submodules[posixpath.join(work, one)] for one in _below(work, {*submodules})}
+        branch = Branch(self._copy, trees, sides, _below(work, changed), links)
+        found, own = branch.report(), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))
@@ -151,7 +152,8 @@ class Fetch:
 
 
 def _below(folder: bytes, paths: set[bytes]) -> set[bytes]:
-    return {one[len(folder) + 1 :] for one in paths if one.startswith(folder + b"/")}
+    prefix = posixpath.join(folder, b"")
+    return {one.removeprefix(prefix) for one in paths if one.startswith(prefix)}
 
 
 def _working_folder(original: _Original, git: bytes) -> bytes:

@@ -7,10 +7,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from dulwich.objects import S_ISGITLINK, ObjectID, Tree
+from dulwich.objects import S_IFGITLINK, S_ISGITLINK, ObjectID, Tree
 
 from nokv.client.versions.fetching.stored_folder import StoredFolder, Trees
-from nokv.client.versions.git.folder import is_directory, is_file
+from nokv.client.versions.git.checkout import Checkout
+from nokv.client.versions.git.folder import Folder, is_directory, is_file
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
 from nokv.client.versions.git.path_rules import PathRules, prefixes
 from nokv.client.versions.git.transfer import Transfer
@@ -49,11 +50,9 @@ class Uncommitted:
         """A reason -> the changed paths that remain only in the copy."""
         self._base, self._copy, _ = trees
         self._settings, self._transfer = settings, transfer
-        self._rules = [PathRules(one.read, settings.ignores, settings.attributes) for one in trees]
+        self._rules = [*map(self._rules_of, trees, sides)]
         tracked = [{entry[0] for entry in one.whole_index} for one in sides]
-        flags = ((one[0], one[3][2:]) for one in sides.source.whole_index)
-        self._skipped = {path for path, more in flags if more and more[0] & _SKIP_WORKTREE}
-        """Git disregards their working files, as in a sparse checkout."""
+        self._skipped = _skipped(sides.source)
         entries = sides.base.whole_index | sides.source.whole_index
         self._assumed = {one[0] for one in entries if one[3][0] & _ASSUME_UNCHANGED}
         dropped = (one for one in tracked[0] - tracked[1] if tracked[1].isdisjoint(prefixes(one)))
@@ -65,15 +64,33 @@ class Uncommitted:
         self._directories: dict[bytes, dict[bytes, _Entry]] = {}
         """The entries of the new tree, by the prefix of their paths."""
 
+    def _rules_of(self, tree: Folder, side: Checkout) -> PathRules:
+        """Return the rules of a tree. As in git, those that a sparse checkout omits count too."""
+        skipped = _skipped(side)
+
+        def read(path: bytes, limit: int) -> bytes:
+            if path in skipped and not tree.find([path]):
+                return self._transfer.parsed(skipped[path].hex().encode()).as_raw_string()[:limit]
+            return tree.read(path, limit)
+
+        return PathRules(read, self._settings.ignores, self._settings.attributes)
+
     def is_ignored(self, path: bytes) -> bool:
         """Return whether the original ignores a path, or did so when the copy began."""
         return path not in self._ours and any(one.ignores(path) for one in self._rules[::2])
 
-    def tree(self, committed: bytes, changed: set[bytes], in_commits: set[bytes]) -> bytes:
+    def tree(
+        self,
+        committed: bytes,
+        changed: set[bytes],
+        in_commits: set[bytes],
+        submodules: dict[bytes, bytes],
+    ) -> bytes:
         """Return the id of a committed tree with the working files at and below `changed`.
 
         A file that was only rewritten may hold the owner's uncommitted work, so it is left out.
         But one `in_commits` of the copy may have got its first contents back.
+        `submodules` has their new commits, or nothing for one that remains as it is.
         """
         self._directories = {b"": self._entries(committed)}
         tops = sorted(changed | in_commits)
@@ -84,12 +101,19 @@ class Uncommitted:
             for path in some:
                 if path not in in_commits and self._is_unchanged(path):
                     continue
-                if path in self._assumed:
+                if path in self._skipped:
+                    if path in nodes:
+                        self.left_out["git skips their working files"].add(path)
+                elif path in self._assumed:
                     self.left_out["git assumes that they are unchanged"].add(path)
                 else:
                     self._stage(path, nodes.get(path))
         for path in self._untracked:
             self._stage(path, None)
+        for path, commit in submodules.items():
+            entries, name = self._directory(path, creates=False)
+            if commit and name in entries and S_ISGITLINK(entries[name][0]):
+                entries[name] = S_IFGITLINK, commit
         for prefix in sorted(self._directories, reverse=True)[:-1]:  # each before its parent
             above, slash, name = prefix[:-1].rpartition(b"/")
             entries, parent = self._directories[prefix], self._directories[above + slash]
@@ -126,7 +150,7 @@ class Uncommitted:
 
     def _counts(self, path: bytes) -> bool:
         """Return whether a path belongs into the commit. That of a directory ends with a slash."""
-        if path in self._skipped or self.is_ignored(path):
+        if (path.endswith(b"/") and path in self._skipped) or self.is_ignored(path):
             return False
         if path in self._theirs:
             return True
@@ -138,15 +162,20 @@ class Uncommitted:
             return True
         return False
 
-    def _stage(self, path: bytes, node: Node | None) -> None:
+    def _directory(self, path: bytes, *, creates: bool) -> tuple[dict[bytes, _Entry], bytes]:
+        """Return the new entries around a path, and its name. `creates` removes files above it."""
         entries, (*above, name) = self._directories[b""], path.split(b"/")
         for prefix, one in zip(prefixes(path)[1:], above, strict=True):
             mode, tree = entries.get(one, (0, b""))
             if prefix not in self._directories:
                 self._directories[prefix] = self._entries(tree if stat.S_ISDIR(mode) else b"")
-            if node is not None and not stat.S_ISDIR(mode):
+            if creates and not stat.S_ISDIR(mode):
                 entries.pop(one, None)
             entries = self._directories[prefix]
+        return entries, name
+
+    def _stage(self, path: bytes, node: Node | None) -> None:
+        entries, name = self._directory(path, creates=node is not None)
         old = entries.get(name, (0, b""))
         if node is None or (
             is_directory(node) and not (stat.S_ISDIR(old[0]) or S_ISGITLINK(old[0]))
@@ -193,3 +222,9 @@ class Uncommitted:
         for name, (mode, value) in entries.items():
             tree.add(name, mode, ObjectID(value))
         return self._transfer.add(Raw(TREE, tree.as_raw_string()))
+
+
+def _skipped(side: Checkout) -> dict[bytes, bytes]:
+    """Return the paths whose working files git disregards, as in a sparse checkout, with ids."""
+    flags = ((one[0], one[1], one[3][2:]) for one in side.whole_index)
+    return {path: name for path, name, more in flags if more and more[0] & _SKIP_WORKTREE}
