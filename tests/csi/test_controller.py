@@ -267,11 +267,12 @@ def test_the_limit_of_snapshots(machine, cluster, fs):
     made = machine.create("many")
 
     async def fill() -> None:
-        async with nokv.connect(cluster.addresses) as client:
+        config = nokv.ClientConfig(deadline_s=300)  # the last call waits for all the others
+        async with nokv.connect(cluster.addresses, config=config) as client:
             create = partial(client.snapshots.create, "/volumes/many")
             calls = (create(f"many-{n}") for n in range(SNAPSHOTS_MAX + 1))
             found = await asyncio.gather(*calls, return_exceptions=True)
-            assert any(isinstance(one, ResultTooLarge) for one in found)
+            assert {type(one) for one in found if isinstance(one, Exception)} == {ResultTooLarge}
             fields = {"name": "many", "source_volume_id": made.volume_id}
             assert machine.refused("CreateSnapshot", **fields) == "RESOURCE_EXHAUSTED"
             rows = await client.snapshots.list("/volumes/many")
