@@ -1,4 +1,4 @@
-"""Plain training loops with `Checkpoints`. The recipes of training.md are excerpts of `train`."""
+"""Plain training loops with `Checkpoints`. The recipes of training.md are excerpts of them."""
 
 import itertools
 import random
@@ -30,7 +30,7 @@ import nokv.torch
 from nokv.torch import saving
 
 CPU = torch.device("cpu")
-EPOCHS, EVERY = 3, 2
+STEPS, EPOCHS, EVERY = 8, 3, 2
 WRAPPERS = {
     "one": lambda model: model,
     "ddp": DistributedDataParallel,
@@ -98,17 +98,18 @@ def train(start, kind, is_wrapped, end):
     signal.signal(signal.SIGTERM, lambda *_: ending.set())
 
     run = nokv.torch.Checkpoints("/team/run", keep=3)
-    state = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "epoch": 0}
+    state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     data = nokv.torch.Dataset("/datasets/images", pattern="*.jpg", transform=decode)
     state["data"] = data
     run.load({"data": data})
     sampler = DistributedSampler(data)
-    seeds = torch.Generator().manual_seed(rank)
+    seeds = torch.Generator().manual_seed(sampler.rank)
     loader = StatefulDataLoader(data, 4, sampler=sampler, generator=seeds)
     state["loader"] = nokv.torch.PerRank(loader)
     state["random"] = nokv.torch.RandomState()
     if kind != "ddp":  # it sends the buffers of rank 0 to the others
         state["buffers"] = nokv.torch.Buffers(model)
+    state["epoch"] = 0
     step = run.load(state) or 0
     for epoch in range(state["epoch"], EPOCHS):
         state["epoch"] = epoch
@@ -161,6 +162,28 @@ def test_a_loop_resumes_exactly(fs, kind, is_wrapped, end):
     resumes = ends if end == "SIGTERM" else (4, 6)
     job = partial(train, kind=kind, is_wrapped=is_wrapped, end=end)
     assert_resumes(fs, job, ranks=ranks, ends=ends, resumes=resumes, between=add)
+
+
+def test_a_resumed_job_takes_only_its_planned_steps(fs):
+    def job(start):
+        model = nn.Linear(2, 2)
+        optimizer = torch.optim.AdamW(model.parameters())
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=STEPS)
+        run = nokv.torch.Checkpoints("/team/run", keep=3)
+        state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+        done = run.load(state) or 0
+        for step in range(done + 1, STEPS + 1):
+            model.zero_grad()
+            model(torch.ones(2)).square().sum().backward()
+            optimizer.step()
+            scheduler.step()
+            start.saw(step, model.bias)
+            start.reach(step)
+            if step % EVERY == 0:
+                run.save(state, step, fields={"val_loss": 0.3})
+        return model.state_dict(), scheduler.get_last_lr()
+
+    assert_resumes(fs, job)
 
 
 def test_torchs_own_functions_resume_exactly(fs):
