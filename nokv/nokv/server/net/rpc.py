@@ -759,7 +759,8 @@ class Connection(asyncio.Protocol):
             hint = "set NOKV_TOKEN or NOKV_TOKEN_FILE; its operator makes one: nokv token create"
             if server.tls is not None:
                 raise TokenRefused("this cluster requires a token or a certificate", hint=hint)
-            if server.requires_auth:
+            if server.requires_auth:  # without TLS, the client is on the nodes' machine
+                hint = "set NOKV_TOKEN; for your own cluster: export NOKV_TOKEN=$(nokv token admin)"
                 raise TokenRefused("this cluster requires a token", hint=hint)
 
     def admit(self, use: Use, caller: Caller, sealed_by: bytes) -> None:
