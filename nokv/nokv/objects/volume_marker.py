@@ -14,6 +14,10 @@ from nokv.objects.layout import VOLUME_OBJECT, check_volume_id
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 
 FORMAT = 1
+CLAIMED_HINT = (
+    "use another prefix or bucket; to get a lost cluster back: nokv backup restore;"
+    " delete the objects only if no cluster or backup needs them"
+)
 _POLL_S = 0.05
 
 
@@ -122,10 +126,7 @@ def _compare(found: bytes, wanted: VolumeObject) -> None:
             f"{VOLUME_OBJECT} in the store was not written by NoKV: {error}"
         ) from error
     if volume.volume != wanted.volume:
-        raise ForeignVolume(
-            f"the store belongs to volume {volume.volume}, not {wanted.volume}",
-            hint="use another prefix or bucket; to get a lost cluster back: nokv backup restore;"
-            " delete the objects only if no cluster or backup needs them",
-        )
+        message = f"the store belongs to volume {volume.volume}, not {wanted.volume}"
+        raise ForeignVolume(message, hint=CLAIMED_HINT)
     if volume != wanted:
         raise ForeignVolume(f"volume {volume.volume} in the store has another format: {volume}")

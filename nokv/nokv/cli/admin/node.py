@@ -111,6 +111,7 @@ def add_init(parser: argparse.ArgumentParser) -> None:
 def _init(options: argparse.Namespace) -> int:
     from nokv.admin import init
     from nokv.admin.store import find_region, is_claimed
+    from nokv.objects.volume_marker import CLAIMED_HINT
     from nokv.server.config import load
     from nokv.server.datadir import IDENTITY_FILE, MemberAddress
 
@@ -135,8 +136,7 @@ def _init(options: argparse.Namespace) -> int:
     store = store._replace(region=find_region(store))
     config = load(options.config, overrides)
     if not os.path.lexists(Path(config.data_dir, IDENTITY_FILE)) and is_claimed(store):
-        hint = "use another one, or empty this one if its cluster is permanently gone"
-        raise UsageError(f"{options.store} is the store of another volume", hint=hint)
+        raise UsageError(f"{options.store} is the store of another volume", hint=CLAIMED_HINT)
     spec = init.StoreSpec(**store._asdict())
     if options.inline_max is not None:
         spec = init.StoreSpec(**store._asdict(), inline_max=options.inline_max)

@@ -16,8 +16,8 @@ from nokv.types.values import Volume
 __all__ = ["aws_settings"]
 
 
-def init(folder: Path, *store: str) -> Volume:
-    """Initialise a node and return its volume record."""
+def run_init(folder: Path, *store: str) -> int:
+    """Run `nokv init` for a node in a new folder, and return the exit code."""
     folder.mkdir()
     peer, rpc = free_ports(2)
     config = folder / "node.toml"
@@ -25,7 +25,12 @@ def init(folder: Path, *store: str) -> Volume:
         f'data_dir = "data"\n[peer]\nlisten = "127.0.0.1:{peer}"\n'
         f'[rpc]\nlisten = "127.0.0.1:{rpc}"\n'
     )
-    assert main(["init", "--config", str(config), "--node", "1", "--store", *store]) == 0
+    return main(["init", "--config", str(config), "--node", "1", "--store", *store])
+
+
+def init(folder: Path, *store: str) -> Volume:
+    """Initialise a node and return its volume record."""
+    assert run_init(folder, *store) == 0
     return read_identity(folder / "data").cluster.volume
 
 
@@ -50,13 +55,12 @@ def foreign(server: S3Mock) -> None:
     )
 
 
-def test_init_refuses_the_prefix_of_another_volume(tmp_path: Path) -> None:
-    (config := tmp_path / "node.toml").write_text('data_dir = "data"')
+def test_init_refuses_the_prefix_of_another_volume(tmp_path: Path, capsys) -> None:
     with s3_mock() as server:
         foreign(server)
-        store = ["--store", "s3://bucket/team", "--endpoint", server.url]
-        assert main(["init", "--config", str(config), "--node", "1", *store]) == 2
-    assert not (tmp_path / "data").exists()
+        assert run_init(tmp_path / "one", "s3://bucket/team", "--endpoint", server.url) == 2
+    assert not (tmp_path / "one/data").exists()
+    assert "nokv backup restore" in capsys.readouterr().err, "the store may be all that is left"
 
 
 @pytest.mark.long(keep=3)
