@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 import re
 import tomllib
 import unicodedata
@@ -13,11 +14,14 @@ from nokv.errors import ConfigError
 
 
 def read_toml(path: Path, hint: str) -> dict[str, Any]:
-    """Return a file's table, or raise ConfigError. `hint` is for a file that cannot be read."""
+    """Return a file's table, or raise ConfigError. `hint` is for a missing file."""
     text = ""
     try:
         text = _decode(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
         return tomllib.loads(text)
+    except PermissionError as error:
+        message = f"{path}: {error.strerror}"
+        raise ConfigError(message, hint=f"let uid {os.geteuid()} read it") from None
     except OSError as error:
         message = f"{path}: {error.strerror}"
         raise ConfigError(message, hint=hint) from None
