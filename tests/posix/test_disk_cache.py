@@ -60,7 +60,8 @@ def test_the_default_cache_keeps_what_is_read(space: Namespace, tmp_path: Path) 
         pytest.skip("needs temporary files on a local disk")
 
     def shell(script: str) -> str:
-        start = f"unset NOKV_CACHE_DIR KUBERNETES_SERVICE_HOST; export XDG_CACHE_HOME={tmp_path}"
+        unset = "unset NOKV_CACHE_DIR NOKV_CACHE_SIZE KUBERNETES_SERVICE_HOST"
+        start = f"{unset}; export XDG_CACHE_HOME={tmp_path}"
         return space.shell(f'nokv() {{ {shlex.join(NOKV)} "$@"; }}; {start}; {script}')
 
     def status() -> dict[str, int]:
