@@ -54,7 +54,7 @@ BUGS = {
         17,
     ),
     "merge ignores locks": (
-        (need_unchanged_locked, "if changed:", "if False:"),
+        (need_unchanged_locked, "in changed if not one.cached", "in changed if False"),
         "a locked file has changed",
         15,
     ),
