@@ -23,6 +23,12 @@ FILES = {
 }
 
 
+def samples_in(cache):
+    """Return the names of the intact samples. A cache also holds parts of checkpoints."""
+    entries = [one.read_bytes() for one in cache.entries()]
+    return {name for name, data in FILES.items() if any(data in one for one in entries)}
+
+
 def scaled(data):
     return torch.tensor(list(data[::37_500])) / 255
 
@@ -75,8 +81,10 @@ def test_the_weights_equal_those_from_the_local_disk(fs, nokv_cluster, tmp_path,
         on_ranks(2, partial(job, end=2))
         fs.write_bytes("/datasets/pixels/train/00-new.raw", bytes(300_000))
         damaged = max(caches, key=lambda one: len(one.entries()))
-        for entry in (entries := damaged.entries()):
+        samples = samples_in(damaged)
+        for entry in damaged.entries():
             entry.write_bytes(entry.read_bytes()[:1000].ljust(entry.stat().st_size))
-        fills = damaged.metric("fills_total")
+        assert len(samples) >= 10
+        assert not samples_in(damaged)
         assert on_ranks(2, job) == [(2, weights) for _, weights in on_ranks(2, local)]
-        assert damaged.metric("fills_total") - fills >= len(entries) > 0
+        assert samples_in(damaged) == samples
