@@ -14,17 +14,15 @@ from nokv.errors import ConfigError
 
 
 def read_toml(path: Path, hint: str) -> dict[str, Any]:
-    """Return a file's table, or raise ConfigError. `hint` is for a missing file."""
+    """Return a file's table, or raise ConfigError. `hint` is for a path that is no file."""
     text = ""
     try:
         text = _decode(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
         return tomllib.loads(text)
-    except PermissionError as error:
-        message = f"{path}: {error.strerror}"
-        raise ConfigError(message, hint=f"let uid {os.geteuid()} read it") from None
     except OSError as error:
-        message = f"{path}: {error.strerror}"
-        raise ConfigError(message, hint=hint) from None
+        if isinstance(error, PermissionError):
+            hint = f"let uid {os.geteuid()} read it"
+        raise ConfigError(f"{path}: {error.strerror}", hint=hint) from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path}: not UTF-8 text", hint="save it as UTF-8") from None
     except (tomllib.TOMLDecodeError, RecursionError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from importlib.resources import files
 from pathlib import Path
@@ -201,6 +202,18 @@ def test_a_missing_file_and_missing_settings(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text("")
     with pytest.raises(ConfigError, match="data_dir: missing"):
         load(tmp_path / "node.toml", environ={})
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="it needs root to become another user")
+def test_a_file_of_another_user_names_the_reader(path: Path) -> None:
+    path.chmod(0o600)
+    os.seteuid(1234)
+    try:
+        with pytest.raises(ConfigError) as refused:
+            load(path, environ={})
+    finally:
+        os.seteuid(0)
+    assert "1234" in refused.value.hint
 
 
 @pytest.mark.long

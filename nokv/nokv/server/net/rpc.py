@@ -756,9 +756,12 @@ class Connection(asyncio.Protocol):
             if server.tokens is None or len(hello.token) > SECRET_BYTES_MAX:
                 raise TokenRefused("this cluster does not know the token")
         elif hello.role == Role.CLIENT and certified is None:
-            hint = "set NOKV_TOKEN or NOKV_TOKEN_FILE; its operator makes one: nokv token create"
             if server.tls is not None:
-                raise TokenRefused("this cluster requires a token or a certificate", hint=hint)
+                raise TokenRefused(
+                    "this cluster requires a token or a certificate",
+                    hint="set NOKV_TOKEN or NOKV_TOKEN_FILE; its operator makes one:"
+                    " nokv token create",
+                )
             if server.requires_auth:  # without TLS, the client is on the nodes' machine
                 hint = "set NOKV_TOKEN; for your own cluster: export NOKV_TOKEN=$(nokv token admin)"
                 raise TokenRefused("this cluster requires a token", hint=hint)
