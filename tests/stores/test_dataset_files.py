@@ -356,7 +356,8 @@ def test_linked_folders_are_reported_or_followed(job):
 @pytest.mark.parametrize("has_token", [False, True])
 def test_a_read_outlasts_the_deadlines_of_its_client(job, monkeypatch, has_token):
     config = nokv.ClientConfig(deadline_s=2, store_deadline_s=2)
-    rank, gave_up = job.rank(token=job.token() * has_token, config=config), threading.Event()
+    job.rank(token=(token := job.token() * has_token))  # the manifest may need more than that
+    rank, gave_up = job.rank(token=token, config=config), threading.Event()
     monkeypatch.setattr(dataset_files, "TRUST_S", 1000 * has_token)
     monkeypatch.setattr(dataset_files.log, "warning", lambda *_: gave_up.set())
     job.cluster.kill(node := job.cluster.nodes[0])
