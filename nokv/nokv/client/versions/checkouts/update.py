@@ -9,6 +9,7 @@ import stat
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import BinaryIO, Final
 
 from msgspec import Struct, msgpack
@@ -20,6 +21,7 @@ from nokv.client.versions.checkouts.scan import CTIME, MODE, SIZE, Scanner, Stam
 from nokv.client.versions.checkouts.workspace import MANIFEST, PENDING, Workspace
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import NotADirectory, NotFound, SourceChanged
+from nokv.objects.transfer.upload_sources import in_thread
 from nokv.progress import report_step
 from nokv.types import display
 from nokv.types.commands import InnerOp, Mkdir, RemoveTree, Symlink, Unlink
@@ -142,7 +144,7 @@ class Update:
         left = f"{self._left_files:,} files, {display.size(self._left_bytes)}"
         report_step(f"uploading the checkout: {left} left")
         with ExitStack() as opened:
-            files = await asyncio.to_thread(self._plan, paths, opened)
+            files = await in_thread(None, partial(self._plan, paths, opened))
             inodes, ctime_ns = await self._workspace.publish([*files.values()])
         for path, file in files.items():
             self._stored[path] = Stored(self._steady_stamp(path), inodes[file.path], ctime_ns)

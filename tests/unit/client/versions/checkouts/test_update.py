@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+import queue
 import random
 import shutil
 import stat
+import threading
 import time
 from contextlib import suppress
 
@@ -225,6 +227,35 @@ def test_two_changes_in_one_tick_of_the_clock(top, monkeypatch):
     for module in scan, update:
         monkeypatch.setattr(module, "stamp_of", in_seconds)
     asyncio.run(main())
+
+
+def test_a_cancelled_start_closes_the_file_that_it_is_opening(top, monkeypatch):
+    (top / "large").write_bytes(bytes(140_000))
+    opened, may_open, open_plain = queue.Queue(), threading.Event(), update._open_plain
+
+    async def main():
+        def open_slowly(path):
+            if not path.endswith(b"/large"):
+                return open_plain(path)
+            loop.call_soon_threadsafe(is_opening.set)
+            assert may_open.wait(60)
+            opened.put(file := open_plain(path))
+            return file
+
+        loop, is_opening = asyncio.get_running_loop(), asyncio.Event()
+        monkeypatch.setattr(update, "_open_plain", open_slowly)
+        async with client(1) as (_, fs):
+            await reserve(fs)
+            start = asyncio.create_task(fs.runs.start_checkout(top))
+            await is_opening.wait()
+            start.cancel()
+            assert not (await asyncio.wait([start], timeout=0.1))[0], "it has left its thread alone"
+            may_open.set()
+            with pytest.raises(asyncio.CancelledError):
+                await start
+
+    asyncio.run(main())
+    assert opened.get(timeout=60).closed
 
 
 def test_a_busy_repository_is_refused(top):
