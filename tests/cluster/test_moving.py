@@ -113,7 +113,10 @@ def test_interrupted_changes_are_finished_when_they_are_repeated(
     assert main(["member", "remove", "4", "--shard=0", config]) == 1
 
     async def strand() -> None:
+        """Without shard 0, a leader of shard 1 cannot check the admin secret."""
         async with cluster.admin() as admin:
+            async with admin.of_shard(1) as group:
+                await group.transfer(4)
             await admin.remove(4)
 
     asyncio.run(strand())  # as `--shard=0` does with a lost node

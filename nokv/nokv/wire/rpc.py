@@ -568,6 +568,8 @@ class StatusReply(Lenient, frozen=True, tag=5):
     """`problem` without the part about `slow_disk`; None from released nodes."""
     highest: int = 0
     """The largest number whose addition to this group is committed; 0 from released nodes."""
+    is_removed: bool = False
+    """Whether the node knows that it has left this group; False from released nodes."""
 
 
 class Pong(Lenient, frozen=True, tag=6):

@@ -66,14 +66,20 @@ class OwnNode:
 
     async def leads(self, shard: int) -> bool:
         """Return whether this node leads a shard."""
-        connection = await self._connection(shard)
-        reply = await connection.call(Status(), timeout_s=CALL_S)
-        return expect(reply, StatusReply).role == "leader"
+        return (await self._status(shard)).role == "leader"
+
+    async def is_removed(self) -> bool:
+        """Return whether this node knows that it has left shard 0."""
+        return (await self._status(0)).is_removed
 
     async def close(self) -> None:
         """Close the connections."""
         for connection in list(self._connections.values()):
             await connection.close()
+
+    async def _status(self, shard: int) -> StatusReply:
+        connection = await self._connection(shard)
+        return expect(await connection.call(Status(), timeout_s=CALL_S), StatusReply)
 
     async def _connection(self, shard: int) -> RpcConnection:
         async with self._opening.setdefault(shard, asyncio.Lock()):

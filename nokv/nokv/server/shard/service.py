@@ -842,6 +842,7 @@ class Service:
             sharded=self.is_sharded,
             member=status.node,
             highest=status.highest,
+            is_removed=status.removed,
             incarnation=self._identity.incarnation,
             commands_per_s=self._commands_per_s,
             is_full=not_ready.startswith(NO_SPACE),

@@ -15,6 +15,7 @@ import random
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -22,9 +23,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from nokv.concurrency.tasks import cancel_and_wait
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
+    NokvError,
     NotLeader,
     NotReady,
     SessionExpired,
@@ -131,6 +134,7 @@ class Shard:
     """Whether the node's certificate has expired."""
     _retiring: asyncio.Task[bool] | None = None
     """The hand-over after that. There is only one, because all certificates may have expired."""
+    _leaving: asyncio.Task[None] | None = None
     _fetching: asyncio.Task[None] | None = None
     """Gets the admin secrets that the node has missed."""
 
@@ -469,9 +473,7 @@ class Shard:
         self._revoked.close()
         await self.admins.close()
         self.admins.on_change = lambda: None
-        if self._fetching is not None:
-            self._fetching.cancel()
-            await asyncio.gather(self._fetching, return_exceptions=True)
+        await cancel_and_wait(*filter(None, (self._fetching, self._leaving)))
         for timer in self._timers:
             timer.cancel()
         if self._handoff is not None:
@@ -643,9 +645,17 @@ class Shard:
         self.group.read_index(confirmed)
         self.service.confirm_waiting()
         self._keep_tls(status)
+        if self.number and status.leads and (self._leaving is None or self._leaving.done()):
+            self._leaving = self._loop.create_task(self._hand_over_if_removed())
         self._rounds += 1
         if not self._rounds % _READER_CHECK_ROUNDS:
             self.kv.reader_check()
+
+    async def _hand_over_if_removed(self) -> None:
+        """Step down if the node has left shard 0, without which it can admit no client."""
+        with suppress(NokvError):
+            if await self._own_node.is_removed():
+                await self.membership.hand_over(HAND_OVER_S)
 
     def _keep_tls(self, status: Status) -> None:
         """Use renewed files for new connections, and step down if the certificate has expired."""
