@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from tests import waiting
 from tests.cluster.builds import create_cluster, released_before, unpack_released
-from tests.fixtures import data_directory, features, features_22, features_25, features_29
+from tests.fixtures import data_directory, features, features_22, features_25, features_30
 
 from nokv import connect_sync
 from nokv.admin.restore import restore
@@ -250,8 +250,8 @@ def test_features_are_in_use_during_an_upgrade(released: int, s3: S3Server, tmp_
             scripts.append((features_22.__file__, cluster.folder.path, f"{top}-22"))
         if released >= features_25.FORMAT:
             scripts.append((features_25.__file__, cluster.folder.path, f"{top}-25"))
-        if released >= features_29.FORMAT:
-            scripts.append((features_29.__file__, cluster.folder.path, f"{top}-29"))
+        if released >= features_30.FORMAT:
+            scripts.append((features_30.__file__, cluster.folder.path, f"{top}-30"))
         environ = os.environ | builds[build]
         for script in scripts:
             subprocess.run([sys.executable, *script], env=environ, check=True, timeout=DEADLINE_S)
@@ -334,8 +334,8 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
                 cluster.admin() as admin,
             ):
                 await features_25.go_on(fs, admin, data_directory.FEATURES_25)
-                if data_directory.FEATURES_29 in text["entries"]:
-                    await features_29.go_on(fs, data_directory.FEATURES_29)
+                if data_directory.FEATURES_30 in text["entries"]:
+                    await features_30.go_on(fs, data_directory.FEATURES_30)
         return found
 
     with data_directory.imported_bucket(s3), node_of(kept, tmp_path) as (cluster, text, store):

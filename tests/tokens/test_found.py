@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from tests.tokens.program import Program
 from tests.tokens.twins import Refused
-from tests.tokens.world import DAY_NS, MARK, joined
+from tests.tokens.world import DAY_NS, MARK, USER, joined
 
 from nokv.errors import NokvError, Stale
 from nokv.state.check.invariants import check
@@ -16,6 +16,7 @@ from nokv.state.reads import paging
 from nokv.state.reads.merging import LISTED_MAX
 from nokv.types import commands as c
 from nokv.types.diffs import Diff, History, HolderKind
+from nokv.types.logs import ReadLog
 from nokv.types.merges import ListNodes
 from nokv.types.reads import GetAttr, ReadDir
 from nokv.types.schedules import ListSchedules, SetSchedule
@@ -132,3 +133,19 @@ def test_the_entry_of_a_placed_directory_cannot_be_marked_incomplete() -> None:
     [away] = [one for one in p.survey.walk(0, 1) if one.path[-1:] == (b"away",)]
     with pytest.raises(Refused, match="PermissionDenied"):
         p.do(c.ReturnWrites(away.handle, 0, lost=True))
+
+
+@pytest.mark.parametrize(("origin", "recorded"), [("origin/part", b""), ("team/me/d", b"make")])
+def test_a_merge_shows_a_command_line_only_if_the_log_of_its_source_does(origin, recorded) -> None:
+    p = Program(0)
+    w = p.world
+    w.do(Clone(w.at(origin), w.at("team/me"), b"run", command=b"make"), USER)
+    p.survey.forget()
+    p.do(Clone(w.at("team/me/run"), w.at("team/me"), b"mine", keep_base=True))
+    for name in "mine", "run":
+        below = f"team/me/{name}"
+        p.do(SnapshotCreate(w.at(below), name, joined(w.path(below)), DAY_NS, is_temporary=True))
+    p.do(c.Merge("mine", "run", (), (), DAY_NS))
+    for name in "mine", "run":
+        _, log = p.twins.full.machine.read(p.caller, ReadLog(w.at(f"team/me/{name}")))
+        assert log.records[0].command == recorded

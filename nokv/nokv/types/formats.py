@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 29
+STATE_FORMAT: Final = 30
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -260,6 +260,9 @@ SHARED_CACHE_FORMAT: Final = 29
 
 COPIES_FORMAT: Final = 29
 """From this format on, an expired private copy returns from the trash with its first state."""
+
+HIDDEN_COMMAND_FORMAT: Final = 30
+"""From this format on, a merge records no command line that the source's log hides from a token."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument, NotFound, PredicateFailed
-from nokv.state.context import is_alive, load_inode, load_usage, need_inode, view_of
+from nokv.state.context import Context, is_alive, load_inode, load_usage, need_inode, view_of
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Shard
 from nokv.state.store.printable import printable
@@ -19,6 +19,7 @@ from nokv.state.views.lifecycle import first_number, identity_of
 from nokv.state.views.merge_bases import find_base, load_cloned
 from nokv.state.views.snapshot_roots import place_of
 from nokv.state.views.snapshots import need_snapshot, stored
+from nokv.types.formats import HIDDEN_COMMAND_FORMAT
 from nokv.types.limits import UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import Region
@@ -179,8 +180,9 @@ def is_foreign(shard: Shard, caller: Caller, clone: int, cloned: Cloned) -> bool
     return bool(scope) and not (cover and scope in cover.views and cover.may_write(clone))
 
 
-def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:
+def source_fields(ctx: Context, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:
     """Return what a log records of the directory whose changes are accepted or merged."""
+    shard = ctx.txn
     fields: dict[str, object] = {
         "source": path_of(shard, source.view, source.inode),
         "source_record": newest_record(shard, source.view, source.inode),
@@ -190,6 +192,15 @@ def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict
     own = load_cloned(shard, source.view)
     if own is not None and source.inode == view_of(shard, source.view).root:
         fields["token"] = own.token_name
-        if own.command:
+        if own.command and not _would_reveal_command(ctx, own):
             fields |= {"command": own.command, "command_uid": own.maker}
     return fields
+
+
+def _would_reveal_command(ctx: Context, cloned: Cloned) -> bool:
+    """Return whether a token could read in its merge's record what the clone's own log hides."""
+    caller = ctx.caller
+    if ctx.counters.format < HIDDEN_COMMAND_FORMAT or caller.token in (0, cloned.token):
+        return False
+    cover = cover_of(ctx.txn, caller)
+    return cover is not None and caller.uid in (0, cloned.maker) and not cover.has_path(cloned.path)

@@ -95,7 +95,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
         source = _own_source(ctx, op)
         (clone, cloned), base = find_clone(txn, source, seen), source.snapshot
         cloned = _with_options(cloned, op, top, is_target=clone == seen.view)
-        fields = source_fields(txn, source, cloned)
+        fields = source_fields(ctx, source, cloned)
     is_author = caller.uid == (undone.uid if op.undoes else cloned and cloned.maker)
     if not (is_author or owns(top, caller)):
         need(top, caller, W)

@@ -101,7 +101,7 @@ def _of_copy(ctx: Context, op: Accept) -> dict[str, object]:
         return {}
     cloned = cloned_of(ctx.txn, snapshot)
     first = view_of(ctx.txn, snapshot.view).created if cloned is None else cloned.created
-    return {"first": first, **source_fields(ctx.txn, snapshot, cloned)}
+    return {"first": first, **source_fields(ctx, snapshot, cloned)}
 
 
 def _automatic(ctx: Context) -> str:
