@@ -141,6 +141,8 @@ class CurrentTls:
         self._cluster = cluster
         self._node = node
         self._problem = ""
+        # Each new Path interns its names. Once a second, that makes Python's table of them grow.
+        self._paths = [Path(one) for one in (config.ca, config.cert, config.key) if one]
         self._loaded = self._contents()
         self.tls = load_tls(config, cluster, node)
         """The last settings that were valid; None without TLS."""
@@ -172,8 +174,7 @@ class CurrentTls:
         return None if self.tls is None else self.tls.client
 
     def _contents(self) -> list[bytes]:
-        config = self._config
         try:
-            return [Path(one).read_bytes() for one in (config.ca, config.cert, config.key) if one]
+            return [path.read_bytes() for path in self._paths]
         except OSError:
             return []

@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -87,6 +88,13 @@ def test_the_earliest_end_in_the_chain_counts(folder: Path, tmp_path: Path) -> N
     chain.write_text(Path(own.cert).read_text() + (tmp_path / "short/ca.crt").read_text())
     tls = load_tls(TlsConfig(ca=own.ca, cert=str(chain), key=own.key), CLUSTER, 1)
     assert tls.left_s < 6 * 86_400 < node_tls(folder).left_s
+
+
+def test_a_look_at_unchanged_files_interns_no_names(folder: Path) -> None:
+    current = CurrentTls(config(folder, "node-1"), CLUSTER, 1)
+    with mock.patch("sys.intern", wraps=sys.intern) as intern:
+        assert not current.reload()
+    assert not intern.called
 
 
 @pytest.mark.allow_logs("keeps its former TLS certificate")
