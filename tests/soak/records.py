@@ -40,7 +40,8 @@ class Bound(NamedTuple):
 FIXED = {
     # The tombstone, its nonce, a range of published uploads and the last results.
     "ended sessions": Bound(5, TOMBSTONE_NS),
-    "ended tokens": Bound(3, TOKEN_KEEP_NS),
+    # The token, its name, its end, and the version from which it may read the history.
+    "ended tokens": Bound(4, TOKEN_KEEP_NS),
     # An empty workspace, and the pins that backups and readers have on it.
     "workspaces of expired tokens": Bound(16, RENEW_EXPIRED_NS),
     "logs of directories": Bound(2 * LOG_RECORDS_MAX, 0),
@@ -113,7 +114,7 @@ class Census:
                 name, owner = SESSIONS, _number(key)
             case "session nonce":
                 name, owner = SESSIONS, _number(value)
-            case "meta token" | "meta token-end":
+            case "meta token" | "meta token-end" | "meta granted":
                 name, owner = TOKENS, _number(key[-8:])
             case "meta token-name":
                 name, owner = TOKENS, _number(value)
