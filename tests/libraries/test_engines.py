@@ -33,4 +33,5 @@ def test_ray_data(lake):  # noqa: F811
 
 
 def test_dask(lake):  # noqa: F811
-    run(lake, block("Dask", "python"))
+    # By default, Dask gives up a worker that needs 15 s to restart, and then waits for ever.
+    run(lake, block("Dask", "python"), DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT="1h")
