@@ -35,10 +35,10 @@ class Page:
         return found[0]
 
 
-def clone(network: Network, source: Path) -> None:
+def clone(machines: list[Machine], source: Path) -> None:
     """Put the repository into root's home, and give pip a folder instead of an index."""
     wheels = subprocess.check_output(["tar", "-cC", software.dependencies(), "."])
-    for machine in network.machines:
+    for machine in machines:
         machine.run("tar -xz --strip-components 1", source.read_bytes())
         machine.run("mkdir /srv/wheels; tar -xC /srv/wheels", wheels)
         machine.write("/etc/pip.conf", "[global]\nno-index = true\nfind-links = /srv/wheels\n")
@@ -61,13 +61,17 @@ def with_endpoint(command: str) -> str:
     return f"{WITH_KEYS}{command.rstrip()} --endpoint {ENDPOINT}"
 
 
+def install_node(node: Machine, page: Page) -> None:
+    node.run(page["useradd"])
+    own = re.sub(r"(10\.0\.0\.|node-)1", rf"\g<1>{node.number}", page["[peer]"])
+    example = re.sub(r"\[(peer|rpc)\]\nlisten.*", "", node.run("cat /etc/nokv/node.toml"))
+    node.write("/etc/nokv/node.toml", f"{example}\n{own}")
+    node.run("install -g nokv -m 640 /dev/stdin /etc/nokv/environment", ENVIRONMENT.encode())
+
+
 def deploy(network: Network, page: Page) -> None:
     for node in network.nodes:
-        node.run(page["useradd"])
-        own = re.sub(r"(10\.0\.0\.|node-)1", rf"\g<1>{node.number}", page["[peer]"])
-        example = re.sub(r"\[(peer|rpc)\]\nlisten.*", "", node.run("cat /etc/nokv/node.toml"))
-        node.write("/etc/nokv/node.toml", f"{example}\n{own}")
-        node.run("install -g nokv -m 640 /dev/stdin /etc/nokv/environment", ENVIRONMENT.encode())
+        install_node(node, page)
     first, *others = network.nodes
     printed, folder = first.run(with_endpoint(page["--join-file"])), network.folder / "certs"
     certs(folder, "init", "--cluster", re.search("[0-9a-f]{32}", printed)[0])

@@ -111,16 +111,19 @@ class Machine:
         self.disk = self.folder / "disk"
         """The files that differ from the image."""
         self._cgroup = Path(_cgroups(), f"nokv-hosts-{uuid.uuid4().hex}")
+        self._set_up_disk()
+
+    def _set_up_disk(self) -> None:
         # ifupdown removes the address at shutdown, which reveals a wrong order of units.
         interface = f"auto host0\niface host0 inet static\n address {self.address}/24"
         for path, text in {
-            "etc/hostname": name,
-            "etc/hosts": f"127.0.0.1 localhost {name}",
+            "etc/hostname": self.name,
+            "etc/hosts": f"127.0.0.1 localhost {self.name}",
             "etc/machine-id": uuid.uuid4().hex,
             "etc/resolv.conf": "nameserver 127.0.0.1",
             "etc/environment": "AWS_EC2_METADATA_DISABLED=true",
             "etc/network/interfaces": interface,
-            "root/.ssh/authorized_keys": (network.folder / "key.pub").read_text(),
+            "root/.ssh/authorized_keys": (self.network.folder / "key.pub").read_text(),
         }.items():
             (self.disk / path).parent.mkdir(parents=True, exist_ok=True)
             (self.disk / path).write_text(text + "\n")
@@ -156,6 +159,12 @@ class Machine:
     def cut_power(self) -> None:
         self.network.run("ip", "link", "delete", f"vb-{self.name}")
         self._kill()
+
+    def replace(self) -> None:
+        """Cut the power, and put a bare machine in this one's place."""
+        self.cut_power()
+        shutil.rmtree(self.folder)
+        self._set_up_disk()
 
     def _kill(self) -> None:
         (self._cgroup / "cgroup.kill").write_text("1")

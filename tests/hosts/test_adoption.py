@@ -14,7 +14,7 @@ OTHER_LINES = "tmpfs /mnt/other tmpfs noauto 0 0\n# node:7101 /mnt/old fuse.nokv
 
 def test_old_units_and_fstab_lines_are_rewritten(network, wheel):
     source, compute, first = software.released("sdist"), network.compute, network.nodes[0]
-    by_hand.clone(network, source)
+    by_hand.clone(network.machines, source)
     by_hand.deploy(network, Page(source, "deploy.md"))
     page = Page(source, "compute-nodes.md")
     by_hand.install_client(network, page)

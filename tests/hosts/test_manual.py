@@ -68,7 +68,7 @@ def begin_again_with_nokv_start(network, page, folder):
 def test_the_commands_work_as_written(network, tmp_path):
     source = software.build("sdist", tmp_path)
     deploy, compute_nodes = Page(source, "deploy.md"), Page(source, "compute-nodes.md")
-    by_hand.clone(network, source)
+    by_hand.clone(network.machines, source)
     by_hand.deploy(network, deploy)
     set_up_compute_node(network, compute_nodes)
     move_the_second_node(network, deploy)
