@@ -61,8 +61,9 @@ class World:
         return range(first, first + count)
 
     @asynccontextmanager
-    async def client(self, units: int | None = None) -> AsyncIterator[Reader]:
-        cache = DiskCache(CacheSettings(str(self.directory), units and units * UNIT))
+    async def client(self, units: int | None = None, *, is_default=False) -> AsyncIterator[Reader]:
+        settings = CacheSettings(str(self.directory), units and units * UNIT)
+        cache = DiskCache(settings, (lambda _: True) if is_default else None)
         await cache.open()
         try:
             yield Reader(self.store, volume=VOLUME, shard=0, disk=cache)
@@ -289,6 +290,17 @@ async def the_second_miss_fetches_a_whole_pack(w: World) -> None:
 
 
 @case
+async def only_the_default_cache_waits_for_a_sixteenth_of_a_pack(w: World) -> None:
+    first, second = await w.add(2, 64 * UNIT)
+    async with w.client(is_default=True) as reader:
+        assert (await w.read_packed(reader, first, range(3)), w.units()) == (3, 3)
+        assert (await w.read_packed(reader, first, range(3, 4)), w.units()) == (1, 64)
+    async with w.client() as reader:
+        await w.read_packed(reader, second, range(1))
+        assert (await w.read_packed(reader, second, range(1, 2)), w.units()) == (1, 128)
+
+
+@case
 async def a_slow_miss_finds_the_pack_that_has_come(w: World) -> None:
     (pack,) = await w.add(1, 8 * UNIT)
     async with w.client() as reader:
@@ -490,6 +502,9 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     ),
     "second miss": (DiskCache, "wants_whole", "name in self._missed", "True"),
     "whole packs": (DiskCache, "wants_whole", "name in self._missed", "False"),
+    "small samples": (DiskCache, "wants_whole", "if self.is_default", "if False"),
+    "small samples, by default only": (DiskCache, "wants_whole", "self.is_default and", ""),
+    "misses add up": (DiskCache, "wants_whole", "+= missed_bytes", "= missed_bytes"),
     "misses of others": (DiskCache, "_get", "self._remember(name)", "pass"),
     "room for the pack": (DiskCache, "wants_whole", "and fits", ""),
     "writable for the pack": (DiskCache, "wants_whole", "and not self.error", ""),
