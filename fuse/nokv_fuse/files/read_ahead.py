@@ -110,7 +110,7 @@ class BodyReader(Generic[B]):
         self._runs[end] = run + end - offset
         if len(self._runs) > RUNS:
             del self._runs[next(iter(self._runs))]
-        if run >= 2 * BLOCK_BYTES:
+        if self._runs[end] > READ_AHEAD_BYTES:  # more than the window of one page fault
             self._join_next(end)
         if offset // SUM_BYTES in self._given or len(self._given) > GIVEN:
             self._given.clear()  # the kernel has dropped pages
@@ -165,12 +165,14 @@ class BodyReader(Generic[B]):
     def _join_next(self, end: int) -> None:
         """Continue a run behind an earlier one that it has reached, which the kernel will skip.
 
-        A model's tensors are read like this: `layer.2` lies between `layer.19` and `layer.20`.
+        A model's tensors are read like this: `layer.2` lies between `layer.19` and `layer.20`. And
+        on some processors, `memcpy` touches the end of a tensor before the rest.
         """
+        reached = {end}
         for later, length in sorted(self._runs.items()):
-            if later - length == end:
-                self._runs[later] += self._runs[end]
-                end = later
+            if (start := later - length) in reached:
+                self._runs[later] += self._runs[start]
+                reached.add(later)
 
     def _may_be_fault(self, offset: int, run: int) -> bool:
         """Return whether a run may consist of the requests around one page fault.

@@ -98,6 +98,23 @@ def test_a_run_goes_on_behind_bytes_that_the_kernel_has() -> None:
     run(test)
 
 
+def test_tensors_are_read_ahead_if_each_copy_touches_its_end_first() -> None:
+    """A layer has four tensors of 4 MiB, which are read in the order 3, 1, 4, 2.
+
+    A fault at a tensor's end gets a MiB on each side, and the kernel then fills the gap.
+    """
+    layer = [7, 8, 11, 12, 9, 10, 3, 4, 1, 2, 13, 15, 16, 14, 5, 6]
+
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, bytes(112 * MIB))
+        for number in [0, *(first + one for first in (0, 16, 32) for one in layer)]:
+            await fs.read(handle, number * MIB, MIB)
+        assert fs.memory.ahead_bytes >= 48 * MIB
+        await close(fs, handle)
+
+    run(test)
+
+
 def test_random_reads_fetch_one_sub_block() -> None:
     data, rng = random.Random(2).randbytes(32 * MIB), random.Random(3)
 
