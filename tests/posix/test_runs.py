@@ -59,6 +59,21 @@ def test_a_copy_is_accepted(repo: Namespace) -> None:
 
 
 @pytest.mark.more
+def test_a_late_import_does_not_wait_for_the_new_mount(repo: Namespace) -> None:
+    """Python 3.14 imports a module in `send_fds`, and searches the working directory first."""
+    script = """
+import os, socket, sys
+from nokv.cli.main import main
+send = socket.send_fds
+socket.send_fds = lambda *arguments: (__import__("colorsys"), send(*arguments))
+os.chdir(os.environ["M"] + "/repo")
+sys.exit(main(["run", "cat", "b"]))
+"""
+    done = repo.run(sys.executable, "-c", script, timeout_s=60)
+    assert (done.returncode, done.stdout) == (0, "b\n"), done.stderr
+
+
+@pytest.mark.more
 @pytest.mark.mount(keep=1)
 @pytest.mark.parametrize("option", ["--squash=root", "--read-only", "--squash=all", "--noexec"])
 def test_a_command_gains_no_rights(namespace: Namespace, option: str) -> None:

@@ -6,6 +6,7 @@ child, the supervisor, mounts the directory in the new namespace. It then starts
 
 from __future__ import annotations
 
+import array  # noqa: F401 - `send_fds` imports it late, when the mount may cover Python's library
 import asyncio
 import ctypes
 import errno
@@ -22,6 +23,7 @@ from nokv import mounts
 from nokv.errors import ConfigError, NokvError
 from nokv.parent_death import set_parent_death_signal
 from nokv_fuse.process import user_servers
+from nokv_fuse.process.startup_checks import avoid_imports
 
 CLONE_NEWNS: Final = 0x00020000
 CLONE_NEWUSER: Final = 0x10000000
@@ -121,6 +123,7 @@ class Program:
             set_parent_death_signal(signal.SIGUSR1)
             try:
                 folders = self._server_folders()  # now, because the mount does not answer yet
+                avoid_imports(self._directory)
                 made = self._mount(source, flags)
                 fds = [made.connection, *self._prepare()]
             except NokvError as error:
@@ -187,6 +190,10 @@ class Program:
 
 class VisibleProgram(Program):
     """A program without a namespace. All processes of the user see its mount, until it ends."""
+
+    def __init__(self, command: list[str], source: str, directory: str, flags: int) -> None:
+        avoid_imports(directory)
+        super().__init__(command, source, directory, flags)
 
     def _mount(self, source: str, flags: int) -> mounts.Made:
         checks = self.kernel_checks
