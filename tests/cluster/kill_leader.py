@@ -26,6 +26,9 @@ from nokv.testing.commits import committing
 from nokv.testing.harness import harness
 from nokv.testing.writers import Verdict, check_writers, writing
 
+WRITES_MIN = 16
+"""For each writer, however soon the killed node is back."""
+
 
 class Run(NamedTuple):
     """What one kill showed."""
@@ -63,6 +66,8 @@ async def one_run(
             await asyncio.to_thread(cluster.wait_caught_up, killed)
             back_s = time.monotonic() - restarted_s
             leader = await asyncio.to_thread(cluster.leader)
+            for writer in working:
+                await writer.wait_acknowledged(WRITES_MIN)
         verdict = await check_writers(client.fs, working, cursor)
         await client.fs.remove_tree(base)
     return Run(killed, leader, gap_s, back_s, verdict)
