@@ -37,7 +37,7 @@ from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.protocol import RESENT, Opcode
-from nokv_fuse.values import ROOT_NODE, TREE_BITS, Reported, Who
+from nokv_fuse.values import ROOT_NODE, TREE_BITS, Reported, Who, io_error
 
 LOCKING: Final = frozenset({Opcode.GETLK, Opcode.SETLK, Opcode.SETLKW})
 """The requests that can wait for a lock. All do so for the cached lock of a stalled mount."""
@@ -106,7 +106,7 @@ def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> byt
 
 
 def _code_of(error: Exception) -> int:
-    code = error.errno if isinstance(error, OSError) else None
+    code = io_error(error).errno if isinstance(error, OSError) else None
     return code if code and code <= ERRNO_MAX else errno.EIO
 
 

@@ -266,6 +266,7 @@ class Locking:
         Raises:
             OSError: what was written could not be published. The lock is released.
         """
+        file.check_locks()  # a release would hide that they were lost
         locks, error = file.locks, None
         if not locks.owns(lock):
             return

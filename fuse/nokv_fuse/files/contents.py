@@ -137,6 +137,8 @@ class Contents:
         self.sealed: tuple[Unpublished, ...] = ()
         self.ctimes: Ctimes = None
         self.holes: Holes = 0, 0
+        self.own_generation = 0
+        """The generation after the last publish of this mount."""
         self._counted = 0
         """The generation whose holes are known exactly."""
 
@@ -165,6 +167,11 @@ class Contents:
         for one in self.changes:
             size, stored = one.size_after(size), one.stored_after(size, stored)
         return stored
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether `seen` has ignored a newer size, because a publish is in flight."""
+        return self.sending is not None and self.links[0] > self.attr.version
 
     @property
     def is_counted(self) -> bool:
@@ -215,13 +222,16 @@ class Contents:
         return size < size_after(published, self.attr.size)
 
     def truncate(self, size: int, now_ns: int) -> None:
-        """Set the size."""
-        before = self.size
+        """Set the size.
+
+        If that removes only bytes of the next publish, the cluster gets no cut. It would come
+        later, and remove what another machine stores meanwhile.
+        """
         dirty = self._change(now_ns)
         dirty.append = False
-        if size < before:
+        if size < size_after(self.changes[:-1], self.attr.size):
             dirty.cut = size if dirty.cut is None else min(dirty.cut, size)
-            dirty.ranges.cut(size)
+        dirty.ranges.cut(size)
         dirty.end = size
         dirty.attributes["mtime_ns"] = now_ns
 
@@ -327,6 +337,7 @@ class Contents:
         self.sending = None
         self.fresh = False
         self.attr, self.links = attr, (attr.version, attr.nlink)
+        self.own_generation = attr.generation
 
     def seal(self) -> Unpublished:
         """Return the changes for a batch. They do not change any more."""

@@ -15,6 +15,7 @@ from nokv.client.inner import OpenBody
 from nokv.types.values import Attr
 from nokv_fuse.files.file import File, Shared
 from nokv_fuse.files.handles import Handle
+from nokv_fuse.files.waiting_writes import WaitingWrites
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened, lost_in_crash, os_error
@@ -47,6 +48,7 @@ class OpenFiles:
         self.handles: Final[dict[int, Handle]] = {}
         """By number."""
         self.numbers = count(1)
+        self.waiting_writes: Final = WaitingWrites()
         self.cache: Final = cache
         self.incomplete: Final[dict[int, OSError]] = {}
         """The files whose close has just failed, or whose changes a crash has lost, and that were

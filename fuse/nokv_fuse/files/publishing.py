@@ -241,6 +241,7 @@ async def _send(
     start, end = piece.chunk * CHUNK_BYTES, piece.end
     if isinstance(op, Publish) and op.publish_mode == PublishMode.APPEND:
         start, end = attr.size, attr.size + end
+    await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow this one
     for _ in range(TRIES):
         result = await upload.publish(op)
         if result.code != ResultTooLarge.code or not await compact_range(

@@ -75,6 +75,8 @@ class Attributes(Context):
             await self.tree.check_root()
         try:
             reply = await self.requests.attributes(found.at)
+            if self.lookups.is_overtaken(reply.attr):
+                reply = await self.requests.attributes(found.at)
         except Stale:
             if node not in files:
                 await self.removals.before_stale(found)
@@ -136,11 +138,12 @@ class Attributes(Context):
     ) -> Entry:
         """Set attributes of an open file."""
         if changes.size is not None:
-            if handle is None:
+            opened = None if handle is None else self.table.get(handle)[0]
+            if opened is None:
                 await self.permissions.check(who, file.node, os.W_OK)
             if not file.contents.removes(changes.size):
                 await file.renew()  # it may have more bytes by now
-            await file.truncate(changes.size, clear_set_id=who.uid != 0)
+            await file.truncate(changes.size, by=opened, clear_set_id=who.uid != 0)
             if handle is None:
                 await file.must_publish()
         changes = changes._replace(size=None)

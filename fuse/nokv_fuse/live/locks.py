@@ -48,6 +48,7 @@ class FileLocks(Context):
         asked = self.cache.ask(node, time.monotonic_ns())
         is_at_path = await file.renew(self.nodes.path(node))
         self.cache.locked(asked, file.contents.attr, self.nodes.directories(node))
+        await file.send_size()
         shared.kernel.forget_attributes(node.id)
         shared.requests.commands += 1  # listings and scans drop what they have read ahead
         if (node.links or not is_at_path) and (names := await self.lookups.outdated_names(node)):

@@ -6,6 +6,7 @@ import os
 import time
 from typing import Final
 
+from nokv.client.inner import OpenBody
 from nokv.errors import AlreadyExists, Stale
 from nokv.types.commands import Create
 from nokv.types.values import DEFAULT_LIST, Attr, FileType
@@ -67,14 +68,19 @@ class Opening(Names, Closing):
                 self.cache.keep(asked, attr)  # the kernel asks for them next
             self.kernel.forget_attributes(node)
         opened = self.table.open(file, flags, writes=writes)
-        if truncates:
-            try:
-                await file.truncate(0, clear_set_id=who.uid != 0)
-            except OSError:
-                await self.release(opened.handle, 0)
-                raise
-        elif flags & os.O_ACCMODE != os.O_WRONLY:
-            await file.refresh_end(from_start=attr.version > known)
+        try:
+            if truncates:
+                await file.truncate(0, by=None, clear_set_id=who.uid != 0)
+                return opened
+            if file.contents.is_behind:
+                await file.renew()
+                self.kernel.forget_attributes(node)
+            if flags & os.O_ACCMODE != os.O_WRONLY:
+                await file.refresh_end(from_start=file.contents.attr.version > known)
+                await file.send_size()
+        except OSError:
+            await self.release(opened.handle, 0)
+            raise
         return opened
 
     async def _find_file(
@@ -87,6 +93,8 @@ class Opening(Names, Closing):
         if found is not None:
             try:
                 await self._check_access(who, node, flags, found)
+                if body is not None:
+                    body = await self._current(node, body)
             except BaseException:
                 if body is not None:
                     body.close()
@@ -106,6 +114,17 @@ class Opening(Names, Closing):
                 raise self.lookups.stale(who.pid)
             self.nodes.revive(node)
         return self.table.adopt(node, body), known
+
+    async def _current(self, node: Node, body: OpenBody) -> OpenBody:
+        """Read a file again if a close has overtaken its body. A removed file keeps that."""
+        if not self.lookups.is_overtaken(body.attr):
+            return body
+        try:
+            newer = await self.requests.body(node.at)
+        except Stale:
+            return body
+        body.close()
+        return newer
 
     async def _check_access(self, who: Who, node: Node, flags: int, found: Found) -> None:
         check_flags(found.attr, flags)

@@ -22,6 +22,7 @@ from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.values import Attr, StoredChunk
 from nokv_fuse.cluster import ROOT
 from nokv_fuse.files.file import File
+from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.holes import seek
 from nokv_fuse.files.publishing import clear
 from nokv_fuse.live.permissions import check_flags
@@ -38,15 +39,19 @@ class ReadWrite(StatFs):
 
     async def read(self, handle: int, offset: int, size: int) -> Data:
         """Return a range of bytes, shorter only at the end of the file."""
-        file = self.table.use(handle)[1]
+        opened, file = self.table.use(handle)
+        await self.table.waiting_writes.outwait(file.node.id, offset, size)
         try:
-            return await file.read(offset, size)
+            data = await file.read(offset, size)
         except FAILURES as error:
             raise self.requests.read_error(error, file.path) from error
+        file.check_lock(opened)  # another machine may have got the lock, and changed the bytes
+        return data
 
     def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
         """Return what `read` would, or None if that may have to wait."""
-        return self.table.use(handle)[1].read_at_once(offset, size)
+        file = self.table.use(handle)[1]
+        return None if self.table.waiting_writes else file.read_at_once(offset, size)
 
     def chunk_at_once(self, handle: int, offset: int) -> tuple[Attr, StoredChunk] | None:
         """Return the published attributes and the map at an offset, if they are in memory."""
@@ -70,6 +75,17 @@ class ReadWrite(StatFs):
             return 0
         if offset + len(data) > FILE_BYTES_MAX:
             raise FileTooLarge
+        with self.table.waiting_writes.note(file.node.id, offset, 0 if append else len(data)):
+            fits = await self._prepare_write(opened, file, len(data), append=append)
+            await file.write(offset, data, by=opened, append=append, clear_set_id=clear_set_id)
+        if not fits and await file.publish() is not None:
+            opened.check()
+        return len(data)
+
+    async def _prepare_write(
+        self, opened: Handle, file: File, n_bytes: int, *, append: bool
+    ) -> bool:
+        """Check that a file may be written. Return whether the bytes certainly fit its quotas."""
         valid_s = self.replacements.valid_s
         if file.contents.unnamed and time.monotonic() >= opened.checked_s + valid_s:
             await self.replacements.check(opened, file)  # loggers never call fsync(2)
@@ -80,14 +96,11 @@ class ReadWrite(StatFs):
         if node.is_named(b"-wal"):
             await self.locking.bind(opened, file)
         if node.name is not None:
-            fits = await self.quotas.accept(len(data), node.name[0], lambda: self.tree.above(node))
+            fits = await self.quotas.accept(n_bytes, node.name[0], lambda: self.tree.above(node))
         if not fits:  # what was written before must not be refused together with these bytes
             await file.publish()
             opened.check_write()
-        await file.write(offset, data, append=append, clear_set_id=clear_set_id)
-        if not fits and await file.publish() is not None:
-            opened.check()
-        return len(data)
+        return fits
 
     def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
         """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
@@ -125,9 +138,10 @@ class ReadWrite(StatFs):
         if mode & ~FALLOC_FL_KEEP_SIZE & ~clears:
             message = f"fallocate with mode {mode}"
             raise NotSupported(message)
-        file, end = self.table.use(handle, writes=True)[1], offset + length
+        opened, file = self.table.use(handle, writes=True)
+        end = offset + length
         if clears:
-            await self._clear(file, offset, end)
+            await self._clear(opened, file, offset, end)
         if mode & FALLOC_FL_PUNCH_HOLE:
             return
         more_bytes = max(0, end - file.contents.size)
@@ -135,15 +149,16 @@ class ReadWrite(StatFs):
             raise FileTooLarge
         await self._need_space(file.node.id, more_bytes)
         if more_bytes and not mode & FALLOC_FL_KEEP_SIZE:
-            await file.truncate(end, clear_set_id=False)
+            await file.truncate(end, by=opened, clear_set_id=False)
 
-    async def _clear(self, file: File, offset: int, end: int) -> None:
+    async def _clear(self, opened: Handle, file: File, offset: int, end: int) -> None:
         """Publish a file, and let a range of it read as zeros."""
         await file.must_publish()
         length = min(end, file.contents.size) - offset
         try:
             if length > 0 and not file.contents.unnamed:
                 async with file.exchange:
+                    file.check_lock(opened)
                     cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
                 file.contents.seen(cleared)
                 file.touch()
@@ -178,7 +193,8 @@ class ReadWrite(StatFs):
         """
         if self.tree.snapshot:
             raise os_error(errno.EOPNOTSUPP)
-        here, there = self.table.use(source)[1], self.table.use(target, writes=True)[1]
+        here = self.table.use(source)[1]
+        opened, there = self.table.use(target, writes=True)
         for file in (here, there):
             await file.must_publish()
             if file.contents.unnamed:
@@ -187,6 +203,7 @@ class ReadWrite(StatFs):
         unchanged = GenerationIs(here.node.at, here.contents.attr.generation)
         try:
             async with there.exchange:
+                there.check_lock(opened)
                 result = await self.requests.do(op, ROOT, there.lock_session, (unchanged,))
         except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
             raise os_error(errno.EOPNOTSUPP) from None

@@ -95,9 +95,12 @@ class Replacements:
         elif opened.is_replaced is None:
             history = await self._history(opened, file, opened.generation)
             is_removed = history.is_removed and not history.may_be_replaced_elsewhere
-            if not is_removed or await self._is_replaced(node):
-                raise Stale("the file's directory was replaced")
-            opened.is_replaced = False
+            # Another machine may have moved the file before its old directory went.
+            directory = At(*history.directory)
+            if directory.view != node.view or await self._is_cut_off(directory, 1):
+                if not is_removed or await self._is_replaced(node):
+                    raise Stale("the file's directory was replaced")
+                opened.is_replaced = False
         if opened.is_replaced:
             raise Stale("the file's directory was replaced")
         self._seen_view = node.view, asked_s
@@ -111,8 +114,12 @@ class Replacements:
             return False
         steps = 1 + sum(one.view != ROOT_VIEW for one in above[len(own) :])
         steps += len(self.tree.top.path) if above[-1].view != ROOT_VIEW else 0
+        return await self._is_cut_off(own[-1].at, steps)
+
+    async def _is_cut_off(self, directory: At, steps: int) -> bool:
+        """Return whether `..` ends below the root's view, which is at least `steps` above."""
         reached = None
-        while found := await self.requests.find(replace(own[-1].at, path=(b"..",) * steps)):
+        while found := await self.requests.find(replace(directory, path=(b"..",) * steps)):
             if found.attr.view == ROOT_VIEW or (found.attr.view, found.attr.inode) == reached:
                 return False
             reached, steps = (found.attr.view, found.attr.inode), steps + 1  # it was moved deeper

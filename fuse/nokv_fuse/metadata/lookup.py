@@ -27,7 +27,7 @@ from nokv.errors import InvalidArgument, IsADirectory, NotFound, PermissionDenie
 from nokv.types.formats import MAPS_FORMAT, NAME_LEASES_FORMAT
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import AttrReply, BytesReply, DirPage, ReadDir, ReadLink
-from nokv.types.values import At, Caller, FileType
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
 from nokv_fuse.metadata.cache import IN_ORDER, THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
@@ -96,6 +96,10 @@ class Lookups:
     async def _find(self, who: Who, caller: Caller, directory: Node, name: bytes) -> Found:
         is_repeated = who.pid in self._retries or self.is_repeating(who.pid)
         reply, body = await self._ask(who, caller, directory, name)
+        if self.is_overtaken(reply.attr):
+            if body is not None:
+                body.close()
+            reply, body = await self._ask(who, caller, directory, name)
         attr = reply.attr
         if body is not None:
             return Found(attr, reply.hole_bytes, body, reply.access)
@@ -136,6 +140,16 @@ class Lookups:
                 return reply, body
         await self.moves.find(directory)
         return await requests.look_up(directory.at, name, None, caller, with_map=opens)
+
+    def is_overtaken(self, attr: Attr) -> bool:
+        """Return whether a program has stored and closed a file while this reply was late.
+
+        Its writes may have returned before the request began, so the caller must ask again.
+        """
+        node = self._nodes.of(attr)
+        if node is None or node.is_directory or node.id in self._open_files:
+            return False
+        return attr.version < node.version
 
     def _is_usable(self, found: AttrReply) -> bool:
         """Return whether a page may answer. Changes of an open file do not check its path."""

@@ -170,11 +170,11 @@ class SnapshotDirectory(SnapshotTrees):
         remember(self._gaps, node := _node_of(place), place)
         return replace(self._entry(node), name_s=0.0)
 
-    async def hold(self, place: Place) -> None:
-        """Hold the trees on the way to a place."""
+    async def hold(self, place: Place, file: At) -> None:
+        """Hold the trees on the way to a place, in whose tree a program has opened `file`."""
         for depth in range(len(place.path) + 1):
             if (tree := self._known(Place(place.seconds, place.path[:depth]))) is not None:
-                await self.holds.take(tree)
+                await self.holds.take(tree, file if depth == len(place.path) else None)
 
     def _known(self, place: Place) -> SnapshotReply | None:
         number = self._numbers.get(place.id)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from nokv.errors import Stale, VersionNotPinned
 from nokv.objects.interface import Data
 from nokv.types.reads import Access
+from nokv.types.values import At
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata.listing import PAGE, Listing
 from nokv_fuse.snapshot.holds import Holds
@@ -35,8 +36,8 @@ class Trees(Protocol):
         """Return a directory whose own history is too short."""
         ...
 
-    async def hold(self, place: Place) -> None:
-        """Hold the trees on the way to a place."""
+    async def hold(self, place: Place, file: At) -> None:
+        """Hold the trees on the way to a place, in whose tree a program has opened `file`."""
         ...
 
 
@@ -97,7 +98,7 @@ class HistoryFilesystem(LiveFilesystem):
         """Open a file, and keep its time from ending."""
         opened = await super().open(who, node, flags)
         try:
-            await self._trees.hold(self._place)
+            await self._trees.hold(self._place, self.nodes.get(node).at)
         except BaseException:
             await self.release(opened.handle, 0)
             raise

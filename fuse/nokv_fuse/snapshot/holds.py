@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
+from nokv.errors import PermissionDenied
 from nokv.types.moments import HoldMoment, ReleaseMoment
 from nokv.types.shards import shard_of
 from nokv.types.values import At
@@ -36,18 +38,24 @@ class Holds:
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._lock = asyncio.Lock()
 
-    async def take(self, tree: SnapshotReply) -> None:
-        """Hold a tree, if the cluster allows it."""
+    async def take(self, tree: SnapshotReply, file: At | None = None) -> None:
+        """Hold a tree, if the cluster allows it. A token that cannot read its root names `file`."""
         # An interrupted request must not lose the number of its hold.
-        await asyncio.shield(self._requests.core.spawn(self._take(tree)))
+        await asyncio.shield(self._requests.core.spawn(self._take(tree, file)))
 
-    async def _take(self, tree: SnapshotReply) -> None:
+    async def _take(self, tree: SnapshotReply, file: At | None) -> None:
         at, key = At(tree.view, tree.inode), tree.snapshot
         with suppress(OSError):
             session = await self._requests.session(at)
             async with self._lock:
                 if key not in self.held or self.held[key][0] != session.id:
-                    result = await self._requests.do(HoldMoment(at, tree.version), ROOT, session)
+                    hold = partial(self._requests.do, caller=ROOT, session=session)
+                    try:
+                        result = await hold(HoldMoment(at, tree.version))
+                    except PermissionDenied:
+                        if file is None:
+                            raise
+                        result = await hold(HoldMoment(file, tree.version))
                     self.add(key, session.id, result.version)
                 self.extend(key)
                 if len(self.held) > HOLDS_MAX:

@@ -194,20 +194,21 @@ class WriteBackFilesystem(Filesystem):
     ) -> int:
         opened, file = self.live.table.get(handle)
         in_overlay = partial(self._files.write, append=append, clear_set_id=clear_set_id)
-        answer = await self._try_overlay(in_overlay, handle, offset, data, for_change=True)
-        if isinstance(answer, int):
-            if file.has_stale_end:  # the kernel learns from the reply that the file has grown
-                await asyncio.sleep(0)
-                await file.drop_read_end()
-            return answer
         live = partial(
             self.live.write, handle, offset, data, append=append, clear_set_id=clear_set_id
         )
-        if isinstance(answer, NotDelegated):  # only its publish waits for the journal
-            return await live()
-        written = await self._change_directly(live, file.at)
-        opened.check()
-        return written
+        with self.live.table.waiting_writes.note(file.node.id, offset, 0 if append else len(data)):
+            answer = await self._try_overlay(in_overlay, handle, offset, data, for_change=True)
+            if isinstance(answer, NotDelegated):  # only its publish waits for the journal
+                return await live()
+            if isinstance(answer, NeedsCluster):
+                written = await self._change_directly(live, file.at)
+                opened.check()
+                return written
+        if file.has_stale_end:  # the kernel learns from the reply that the file has grown
+            await asyncio.sleep(0)
+            await file.drop_read_end()
+        return answer
 
     async def fallocate(self, handle: int, mode: int, offset: int, length: int) -> None:
         args, only = (handle, mode, offset, length), self.live.table.get(handle)[1].node

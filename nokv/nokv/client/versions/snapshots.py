@@ -48,6 +48,7 @@ from nokv.paging import Pages
 from nokv.types.commands import Op
 from nokv.types.formats import CONFINED_FORMAT, MERGE_FORMAT
 from nokv.types.limits import SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
+from nokv.types.merges import BASE_PREFIX
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
@@ -219,7 +220,16 @@ class Snapshots(Part):
         Raises:
             NotFound: the snapshot does not exist, or its lease has expired.
         """
-        return await find_snapshot(self._core, self._options, name)
+        return await self._as_reached(await find_snapshot(self._core, self._options, name))
+
+    async def _as_reached(self, row: SnapshotReply) -> SnapshotReply:
+        """Correct the path of a clone's first base, which names a placed directory by number."""
+        shard, shards = shard_of(row.version), self._core.shards
+        if shard and row.name.startswith(BASE_PREFIX):
+            first = row.path[1:].partition(b"/")[0]
+            if first.isdigit() and int(first) in await shards.placed():
+                return replace(row, path=await shards.path_of(shard, row.path))
+        return row
 
     async def list(
         self, path: AnyPath | None = None, *, above: bool = False
@@ -232,7 +242,7 @@ class Snapshots(Part):
         rows, shards = [], self._core.shards
         async for core in shards.answering():
             async for page in snapshot_pages(core, self._options):
-                for row in page:
+                for row in [await self._as_reached(one) for one in page]:
                     if components(row.path)[: len(base)] == base or (
                         above and await stat_below(self._core, self._options, row, base)
                     ):

@@ -144,6 +144,8 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     for key in holds_of_session(ctx.txn, op.target):
         ctx.txn.delete_row(Family.META, key)
     abandon_of(ctx, op.target)
+    # First this, or a waiting client would take the end of its wait for the removal of the file.
+    ctx.effects.append(SessionDead(op.target))
     end_session_locks(ctx, op.target)
     ended = msgspec.structs.replace(
         session,
@@ -159,7 +161,6 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     session_index.update(ctx.txn, op.target, session, None)
     if session.token:
         ctx.txn.delete_row(Family.META, keys.token_session(session.token, op.target))
-    ctx.effects.append(SessionDead(op.target))
     return Done()
 
 

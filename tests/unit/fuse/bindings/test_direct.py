@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nokv.errors import NotFound
+from nokv.errors import NotFound, Unavailable
 from nokv.types.values import Attr
 from nokv_fuse.bindings import direct as binding
 from nokv_fuse.bindings.direct import Binding
@@ -32,6 +32,8 @@ class Slow(Filesystem):
             raise NotFound("no such file")
         if name == b"broken":
             raise ZeroDivisionError
+        if name == b"unreachable":
+            raise Unavailable
         if name == b"odd":
             raise OSError(9999, "no errno of the kernel")
         await self.go.wait()
@@ -94,10 +96,11 @@ def test_every_request_gets_a_reply() -> None:
         kernel.send(4, Opcode.LOOKUP, b"odd\0")
         kernel.send(6, Opcode.LOOKUP, b"no end")
         kernel.send(8, 4000, b"")
+        kernel.send(10, Opcode.LOOKUP, b"unreachable\0")
         kernel.binding.receive(memoryview(b"short"))
         await kernel.finish()
         codes = {unique: code for unique, (_, code) in kernel.replies.items()}
-        assert codes == {2: errno.EIO, 4: errno.EIO, 6: errno.EIO, 8: errno.ENOSYS}
+        assert codes == {2: errno.EIO, 4: errno.EIO, 6: errno.EIO, 8: errno.ENOSYS, 10: errno.EIO}
 
     asyncio.run(run())
 

@@ -20,9 +20,11 @@ from nokv.types.commands import Command
 from nokv.types.copies import CopyRange
 from nokv.types.locks import CancelLock, LockKind, SetLock
 from nokv_fuse.bindings.direct import Binding
+from nokv_fuse.files.file import File
 from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.protocol import HEADER, Opcode
 from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.read_write import FALLOC_FL_ZERO_RANGE
 from nokv_fuse.values import Changes, Lock
 
 WHOLE = Lock(LockKind.RECORD, 7)
@@ -321,6 +323,66 @@ def test_shared_memory_of_sqlite_is_locked_by_one_mount_at_a_time() -> None:
         await here.unlock(one[1], byte._replace(owner=2))
         await there.lock(other, byte, wait=False)
         assert await there.read(other, 0, 9) == b"index"
+
+    run(test)
+
+
+@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.parametrize("change", ["write", "truncate", "grow", "clear", "copy"])
+def test_a_change_fails_if_its_lock_is_lost_while_it_waits(change: str, monkeypatch) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        _, source = await make(here, b"source", b"other")
+        entry, holder = await make(here, b"f", b"before")
+        reader = await open_(here, b"f")
+        await here.lock(holder, WHOLE, wait=False)
+        session = session_of(cluster)
+
+        async def lose_lock(*_: object, **__: object) -> None:
+            monkeypatch.undo()
+            cluster.expire(session)
+            await here.mkdir(ROOT, 1, b"d", 0o755, 0)
+            assert await here.read(reader, 4, 20) == b"re"  # the file notices its loss
+
+        for wait in ("_room", "must_publish"):
+            monkeypatch.setattr(File, wait, lose_lock)
+        changes = {
+            "write": lambda: write(here, holder, 0, b"late"),
+            "truncate": lambda: here.setattr(ROOT, entry.node, Changes(size=0), holder),
+            "grow": lambda: here.fallocate(holder, 0, 0, 10),
+            "clear": lambda: here.fallocate(holder, FALLOC_FL_ZERO_RANGE, 0, 2),
+            "copy": lambda: here.copy_file_range(source, 0, holder, 0, 5),
+        }
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+            await changes[change]()
+        await here.release(holder, WHOLE.owner)
+        assert await there.read(await open_(there, b"f"), 0, 20) == b"before"
+
+    run(test)
+
+
+@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.parametrize("call", ["unlock", "close", "read"])
+def test_a_reader_learns_that_it_has_lost_its_lock(call: str, monkeypatch) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, _: LiveFilesystem) -> None:
+        _, holder = await make(here, b"f", b"before")
+        await here.lock(holder, SHARED, wait=False)
+
+        async def lose_lock(*_: object) -> bytes:
+            cluster.expire(session_of(cluster))
+            await here.mkdir(ROOT, 1, b"d", 0o755, 0)
+            return b"change"
+
+        calls = {
+            "unlock": lambda: here.unlock(holder, SHARED),
+            "close": lambda: here.flush(holder, SHARED.owner),
+            "read": lambda: here.read(holder, 0, 6),
+        }
+        if call == "read":
+            monkeypatch.setattr(File, "read", lose_lock)
+        else:
+            await lose_lock()
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+            await calls[call]()
 
     run(test)
 

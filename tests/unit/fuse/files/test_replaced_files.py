@@ -60,6 +60,20 @@ def test_each_way_to_learn_of_it(way: str, *, appended: bool) -> None:
     run(test)
 
 
+def test_a_reader_never_keeps_contents_from_before_a_write_of_its_mount(monkeypatch) -> None:
+    async def test(_, client, fs) -> None:
+        node, handle = await reading(client, fs)
+        writer = (await fs.open(ROOT, node, os.O_WRONLY)).handle
+        await write(fs, writer, 0, b"own")
+        await close(fs, writer)
+        await client.write_bytes("/f", NEW)
+        await fs.lookup(ROOT, 1, b"f")
+        assert await fs.read(handle, 0, 99_000) == NEW
+
+    monkeypatch.setattr("nokv_fuse.files.file.MAP_S", 60.0)  # the map of the write is never read
+    run(test)
+
+
 def test_the_path_has_another_number_while_the_old_contents_are_open() -> None:
     async def test(_, client, fs) -> None:
         entries, handles = [], []

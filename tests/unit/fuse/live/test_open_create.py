@@ -449,3 +449,49 @@ def test_an_open_succeeds_after_it_was_stale_once() -> None:
         assert await read(fs, (await fs.lookup(ROOT, 1, b"f")).node) == b"x" * 36_000
 
     run(test)
+
+
+def test_a_late_open_sees_a_write_whose_file_was_closed_meanwhile() -> None:
+    async def test(_: Cluster, __: AsyncClient, mount: LiveFilesystem) -> None:
+        entry, writer = await make(mount, b"f", b"written")
+        read_body, is_read, is_closed = mount.requests.body, asyncio.Event(), asyncio.Event()
+
+        async def read_slowly(at):
+            body = await read_body(at)
+            is_read.set()
+            await is_closed.wait()
+            return body
+
+        mount.requests.body = read_slowly
+        reader = asyncio.create_task(mount.open(OTHER_THREAD, entry.node, os.O_RDONLY))
+        await is_read.wait()
+        await close(mount, writer)
+        is_closed.set()
+        assert await mount.read((await reader).handle, 0, 100) == b"written"
+
+    run(test)
+
+
+@pytest.mark.parametrize("call", ["lookup", "getattr"])
+def test_a_late_stat_sees_a_write_whose_file_was_closed_meanwhile(call: str) -> None:
+    async def test(_: Cluster, __: AsyncClient, mount: LiveFilesystem) -> None:
+        entry, writer = await make(mount, b"f", b"written")
+        name = "look_up" if call == "lookup" else "attributes"
+        ask, is_read, is_closed = getattr(mount.requests, name), asyncio.Event(), asyncio.Event()
+
+        async def ask_slowly(*arguments, **options):
+            reply = await ask(*arguments, **options)
+            is_read.set()
+            await is_closed.wait()
+            return reply
+
+        setattr(mount.requests, name, ask_slowly)
+        mount.nodes.get(entry.node).kept = None
+        given = (1, b"f") if call == "lookup" else (entry.node, None)
+        stat = asyncio.create_task(getattr(mount, call)(OTHER_THREAD, *given))
+        await is_read.wait()
+        await close(mount, writer)
+        is_closed.set()
+        assert (await stat).attr.size == len(b"written")
+
+    run(test)

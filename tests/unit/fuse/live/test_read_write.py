@@ -32,6 +32,7 @@ from nokv.errors import (
 from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW, Atomic, Publish, PublishMode, SetAttr
 from nokv.types.limits import EXTENTS_PER_CHUNK_MAX, FILE_BYTES_MAX
+from nokv.types.locks import LockKind
 from nokv.types.values import At, ChunkMap, Extent, InodeFlag
 from nokv_fuse.files import file as files
 from nokv_fuse.files import publishing
@@ -43,7 +44,7 @@ from nokv_fuse.live.read_write import FALLOC_FL_KEEP_SIZE as KEEP_SIZE
 from nokv_fuse.live.read_write import FALLOC_FL_PUNCH_HOLE as PUNCH_HOLE
 from nokv_fuse.live.read_write import FALLOC_FL_ZERO_RANGE as ZERO_RANGE
 from nokv_fuse.metadata import nodes
-from nokv_fuse.values import FOPEN_DIRECT_IO, Changes, Entry
+from nokv_fuse.values import FOPEN_DIRECT_IO, Changes, Entry, Lock
 
 
 def test_close_does_not_change_the_ctime_that_a_program_saw() -> None:
@@ -187,6 +188,57 @@ def test_the_kernel_drops_the_end_of_a_file_before_it_knows_that_it_grew() -> No
         kernel=Notifications(drop_end=lambda *what: asyncio.ensure_future(drop(*what))),
         valid_s=0.0,
     )
+
+
+@pytest.mark.parametrize("call", ["open", "lock"])
+def test_the_kernel_gets_the_size_of_a_grown_file_although_the_store_is_slow(call, monkeypatch):
+    sizes = []
+
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        entry, handle = await make(fs, b"log", b"one")
+        await fs.fsync(handle)
+        await fs.read(handle, 0, 4096)
+        await client.append("/log", bytes(100_000))
+        gate = cluster.store.hold("get")
+        with monkeypatch.context() as patch:
+            patch.setattr(files, "LAST_BYTE_S", 0.01)
+            assert (await fs.getattr(ROOT, entry.node, None)).attr.size == 100_003
+        assert not sizes
+        gate.release()
+        if call == "open":
+            await fs.open(ROOT, entry.node, os.O_RDONLY)
+        else:
+            await fs.lock(handle, Lock(LockKind.FLOCK, 7), wait=False)
+        assert sizes == [100_003]
+
+    async def drop(_node, _page, last, byte):
+        sizes.extend([last + 1] if byte else [])
+
+    kernel = Notifications(drop_end=lambda *what: asyncio.ensure_future(drop(*what)))
+    run(test, kernel=kernel, valid_s=0.0)
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY])
+def test_an_open_during_a_publish_sees_what_another_machine_has_stored(flags, monkeypatch):
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        entry, handle = await make(fs, b"log", b"one")
+        await fs.fsync(handle)
+        await client.append("/log", b"two")
+        gate, renew = cluster.store.hold("put"), files.File.renew
+        await write(fs, handle, 0, bytes(100_000), append=True)
+        await gate.reached.wait()
+
+        async def release_and_renew(file):
+            gate.release()
+            return await renew(file)
+
+        monkeypatch.setattr(files.File, "renew", release_and_renew)
+        await fs.open(ROOT, entry.node, flags)
+        size = (await fs.getattr(ROOT, entry.node, None)).attr.size
+        gate.release()
+        assert size == 100_006
+
+    run(test, valid_s=0.0)
 
 
 def test_a_read_includes_what_the_kernel_learns_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1034,3 +1086,80 @@ def test_programs_that_run_at_the_same_time(seed: int, monkeypatch: pytest.Monke
 
     monkeypatch.setattr(files, "PUBLISH_S", 0.001)
     run(test, memory=Memory(10_000))
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_a_truncation_of_own_bytes_spares_what_others_store_later(size: int) -> None:
+    async def test(_: Cluster, fs: AsyncClient, mount: LiveFilesystem) -> None:
+        entry, handle = await make(mount, b"f", b"draft")
+        await mount.setattr(ROOT, entry.node, Changes(size=size), handle)
+        await fs.append("/f", b"..stored")
+        await close(mount, handle)
+        assert await fs.read_bytes("/f") == b"dr"[:size] + b"..stored"[size:]
+
+    run(test)
+
+
+def test_a_read_waits_for_an_earlier_write_of_its_bytes() -> None:
+    async def test(_: Cluster, __: AsyncClient, mount: LiveFilesystem) -> None:
+        _, handle = await make(mount, b"f", b"old old")
+        await mount.fsync(handle)
+        await mount.read(handle, 0, 7)
+        is_waiting, has_room = asyncio.Event(), asyncio.Event()
+
+        async def wait_for_room(*_: object, **__: object) -> None:
+            is_waiting.set()
+            await has_room.wait()
+
+        with mock.patch.object(files.File, "_room", wait_for_room):
+            writing = mount.write(handle, 0, b"new", append=False, clear_set_id=False)
+            writing = asyncio.create_task(writing)
+            await is_waiting.wait()
+        assert mount.read_at_once(handle, 0, 7) is None
+        reading = asyncio.create_task(mount.read(handle, 0, 7))
+        assert await mount.read(handle, 3, 4) == b" old"
+        has_room.set()
+        assert await asyncio.gather(writing, reading) == [3, b"new old"]
+
+    run(test)
+
+
+@pytest.mark.allow_logs("changes of .* were lost")
+@pytest.mark.parametrize("later", ["write", "truncate", "unlink"])
+def test_a_change_that_has_timed_out_never_follows_a_later_one(later: str) -> None:
+    async def test(cluster: Cluster, fs: AsyncClient, mount: LiveFilesystem) -> None:
+        entry, handle = await make(mount, b"f", b"first")
+        await mount.fsync(handle)
+        await write(mount, handle, 0, b"failed")
+        stream, is_free = fs.core.session_now.stream, asyncio.Event()
+        deliver = stream._deliver
+
+        async def deliver_late(*batch: Any) -> None:
+            await is_free.wait()
+            deliver(*batch)
+
+        def delay(*batch: Any) -> None:
+            stream._deliver = deliver
+            fs.core.spawn(deliver_late(*batch))
+
+        stream._deliver, patient = delay, mount.requests.options
+        mount.requests.options = patient._replace(deadline_s=0.2)
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+            await mount.fsync(handle)
+        count = len(cluster.commands)
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):  # noqa: PT012
+            if later == "unlink":
+                await mount.unlink(ROOT, 1, b"f")
+            elif later == "truncate":
+                await mount.setattr(ROOT, entry.node, Changes(size=0), handle)
+            else:
+                await write(mount, handle, 0, b"second")
+                await mount.fsync(handle)
+        assert len(cluster.commands) == count
+        is_free.set()
+        mount.requests.options = patient
+        _, other = await make(mount, b"g", b"works")
+        await close(mount, other)
+        assert await fs.read_bytes("/f") == b"failed"
+
+    run(test)

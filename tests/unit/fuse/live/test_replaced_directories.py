@@ -197,6 +197,29 @@ def test_a_writer_fails_after_a_replacement(
     run(make, change, top, test, looks=looks)
 
 
+@pytest.mark.parametrize("top", ["/", "/a/run"])
+@pytest.mark.parametrize("looks", [False, True])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_writer_goes_on_if_its_file_has_left_a_directory_in_time(
+    top: str, *, looks: bool, is_replaced: bool
+) -> None:
+    async def move_out(other: AsyncClient) -> None:
+        await other.rename(LOG, "/a/run/log")
+        if is_replaced:
+            await other.publish("/a/run/b", {"c/log": b"other"}, mode="replace")
+        else:
+            await other.remove_tree("/a/run/b")
+
+    async def test(fs: LiveFilesystem, _: int, handle: int) -> None:
+        await write(fs, handle, 3, b"new")
+        await fs.fsync(handle)
+        await close(fs, handle)
+        reader = AsyncClient(fs.requests.core, fs.requests.options)
+        assert await reader.read_bytes("/a/run/log") == b"oldnew"
+
+    run(cloned, move_out, top, test, looks=looks)
+
+
 def test_attributes_of_a_removed_file_change_unless_its_name_may_be_meant() -> None:
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         own, handle = await create(fs, b"own", b"data")

@@ -10,13 +10,28 @@ from tests.unit.client.loopback import client
 from tests.unit.fuse.calls import ROOT
 from tests.unit.fuse.snapshot.test_dot_nokv import Kernel
 
-from nokv.types.moments import MINUTES, RecordMoment, SetHistory
+from nokv.errors import PermissionDenied
+from nokv.types.moments import MINUTES, HoldMoment, RecordMoment, SetHistory
+from nokv.types.values import At
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.snapshot.dot_nokv import HISTORY, SnapshotDirectory
 from nokv_fuse.snapshot.holds import HOLDS_MAX
 
 
-def test_only_the_times_that_were_read_last_remain(monkeypatch):
+def refuse_root(requests):
+    """Refuse holds of the root, as the cluster does for a token with a scope below it."""
+    do = requests.do
+
+    async def do_in_scope(op, *arguments, **options):
+        if isinstance(op, HoldMoment) and op.at == At():
+            raise PermissionDenied
+        return await do(op, *arguments, **options)
+
+    requests.do = do_in_scope
+
+
+@pytest.mark.parametrize("may_read_root", [True, False])
+def test_only_the_times_that_were_read_last_remain(monkeypatch, may_read_root):
     async def times(snapshots):
         handle = (await snapshots.opendir(ROOT, HISTORY)).handle
         found = await snapshots.readdir(handle, 2, plus=False)
@@ -32,6 +47,8 @@ def test_only_the_times_that_were_read_last_remain(monkeypatch):
         async with client(1) as (cluster, fs):
             cluster.internal(SetHistory(is_on=True))
             live = LiveFilesystem(fs)
+            if not may_read_root:
+                refuse_root(live.requests)
             kernel = Kernel(live, snapshots := SnapshotDirectory(fs, live, live))
             await pass_minutes(cluster, fs)
             first = await times(snapshots)

@@ -18,7 +18,7 @@ from nokv.errors import (
     Stale,
     UnknownSession,
 )
-from nokv.state.effects import LockWaitOver
+from nokv.state.effects import LockWaitOver, SessionDead
 from nokv.state.ops import set_lock
 from nokv.state.store.families import Family
 from nokv.types.commands import Create, ExpireSession, Link, RemoveTree, Rename, SetAttr, Unlink
@@ -263,6 +263,14 @@ def test_the_end_of_a_session_lets_its_locks_go(locks: Locks) -> None:
     locks.do(ExpireSession(locks.session))
     assert locks.count(Family.LOCK) == 0
     locks.check()
+
+
+def test_a_waiter_learns_of_the_end_of_its_session_first(locks: Locks) -> None:
+    locks.set(1)
+    locks.set(2, session=locks.other)
+    locks.machine.take_effects()
+    locks.do(ExpireSession(locks.other), session=0)
+    assert locks.machine.take_effects()[0] == SessionDead(locks.other)
 
 
 def test_the_end_of_the_inode_ends_waits(locks: Locks) -> None:
