@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 from tests.machine import comparing, importing, moment_rights, origins, orphans, past, planning
+from tests.machine.cold_twin import add_cold_twin
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -129,7 +130,7 @@ class World:
         self._reopen = reopen
         """Crashes the store and returns it as it comes back."""
         self.model = ObservedModel()
-        self.machine = StateMachine(kv)
+        self.machine = add_cold_twin(StateMachine(kv))
         self.log: list[Applied] = []
         self.index = 0
         self.wall_ns = 10**18
@@ -215,7 +216,7 @@ class World:
         """Lose what was not committed, start again, and replay: the same answers, same state."""
         fingerprint = self.machine.fingerprint()
         self.kv = self._reopen(self.kv)
-        self.machine = StateMachine(self.kv)
+        self.machine = add_cold_twin(StateMachine(self.kv))
         assert self.machine.applied().index == self.index - len(self.log)
         for entry in self.log:
             results = list(
@@ -232,7 +233,7 @@ class World:
         origin = Origin(cluster, self.model.version, (), 0, epochs=epochs)
         self.kv.write(Family.META, [(keys.ORIGIN, encode(origin))])
         self.kv.commit()
-        self.machine = StateMachine(self.kv)
+        self.machine = add_cold_twin(StateMachine(self.kv))
         self.model.restore(cluster)
 
     def _compare_ways(self) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from tests.machine.cold_twin import add_cold_twin
 from tests.merging import oracle, properties
 from tests.merging.edits import NAMES, PLAIN, REFUSALS, VIEWS, Edit, Editor, edits, rivals
 from tests.merging.trees import Copier, Ignored, Tree, shown, views
@@ -117,6 +118,7 @@ class Merging(RuleBasedStateMachine):
     async def _start(self) -> None:
         enter = self.stack.enter_async_context
         self.cluster = await enter(loopback.cluster(1, inline_max=32))
+        add_cold_twin(self.cluster.machine)
         self.merger = await enter(self.cluster.connect())
         self.fs = await enter(self.cluster.connect())
         self.copy, self.editor = Copier(self.fs).copy, Editor(self.fs)

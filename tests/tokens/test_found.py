@@ -135,8 +135,12 @@ def test_the_entry_of_a_placed_directory_cannot_be_marked_incomplete() -> None:
         p.do(c.ReturnWrites(away.handle, 0, lost=True))
 
 
-@pytest.mark.parametrize(("origin", "recorded"), [("origin/part", b""), ("team/me/d", b"make")])
-def test_a_merge_shows_a_command_line_only_if_the_log_of_its_source_does(origin, recorded) -> None:
+def test_a_merge_shows_a_command_line_only_if_the_log_of_its_source_does() -> None:
+    _merge_a_run("origin/part", recorded=b"")
+    _merge_a_run("team/me/d", recorded=b"make")
+
+
+def _merge_a_run(origin: str, *, recorded: bytes) -> None:
     p = Program(0)
     w = p.world
     w.do(Clone(w.at(origin), w.at("team/me"), b"run", command=b"make"), USER)

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from tests.machine.cold_twin import add_cold_twin
+
 from nokv.errors import BY_CODE, Delegated
 from nokv.state.machine import StateMachine
 from nokv.state.store.families import Family
@@ -53,7 +55,7 @@ class Shard:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.machine = StateMachine(self.store)
+        self.machine = add_cold_twin(StateMachine(self.store))
 
     def apply(self, commands: Sequence[Command], now_ns: int) -> list[Result]:
         self.store.before.clear()
@@ -86,7 +88,7 @@ class Twins:
         self._shards = (self.full, self.bare)
         for shard in self._shards:
             shard.store.crash()
-            shard.machine = StateMachine(shard.store)
+            shard.machine = add_cold_twin(StateMachine(shard.store))
 
     def command(
         self, caller: Caller, session: int, op: Op, predicates: tuple[Predicate, ...] = ()

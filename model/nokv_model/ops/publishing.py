@@ -276,6 +276,8 @@ def stage_begin(step: Step, op: StageBegin) -> Made:
     if list(step.forest.staged.values()).count(step.session_number) >= STAGES_MAX:
         message = "too many staged trees"
         raise WindowFull(message)
+    if op.parent is not None:
+        step.resolver.parent(op.parent)
     inode = step.make(op.mode, None, op.view)
     step.forest.staged[inode.key] = step.session_number
     return Made(step.forest.attr(inode))

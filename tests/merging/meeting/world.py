@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
 from hypothesis import note
+from tests.machine.cold_twin import add_cold_twin
 from tests.merging.machine import ORIGIN, SEEN
 from tests.merging.meeting.expected import Expected, Place, assert_equal, attribute, put, usage
 from tests.merging.meeting.followers import Replay, check_index
@@ -56,6 +57,7 @@ class World:
     async def start(self, *, is_workspace: bool) -> None:
         enter = self.stack.enter_async_context
         self.cluster = await enter(loopback.cluster(1, inline_max=32))
+        add_cold_twin(self.cluster.machine)
         self.collector = Collector(self, self.cluster.store, volume=loopback.VOLUME, grace_ns=10**9)
         self.secrets = {"root": "of-the-cluster"}
         for user in ("root", "alice", "bob"):

@@ -157,6 +157,8 @@ class Txn:
     moment_versions: tuple[int, ...]
     _with_moments: dict[int, tuple[int, ...]]
     """Cached results of `pins`."""
+    _changes_inherited = False
+    """Whether the running command has changed a record that a view may inherit."""
 
     def __init__(
         self, kv: KV, counters: Counters, on_work: Callable[[], None] = lambda: None
@@ -260,7 +262,7 @@ class Txn:
             overlay[family].update(own)
             own.clear()
             self._own_order[family].clear()
-        self._replanted = self._has_renamed = False
+        self._replanted = self._has_renamed = self._changes_inherited = False
 
     def abort(self) -> None:
         """Drop the command's writes. The caller restores the counters."""
@@ -271,6 +273,9 @@ class Txn:
             self.shown.clear()
             self._replanted = True
             self._branched = bool(self._branches)
+        if self._changes_inherited:
+            self.shown.clear()
+            self._changes_inherited = False
         self.walks.clear()
         has_set_history = keys.MOMENTS in self._own[Family.META]
         for family in compress(_NUMBERS, self._own):
@@ -304,6 +309,11 @@ class Txn:
         if len(self.parents) > PARENTS_MAX:
             self.parents.clear()
             self.ancestors.clear()
+
+    def forget_inherited(self) -> None:
+        """Empty the cache of inherited records, now and again if the command is undone."""
+        self.shown.clear()
+        self._changes_inherited = True
 
     def set_parent(self, view: int, directory: int, parent: int) -> None:
         """Cache the parent of a directory that this command writes."""

@@ -410,6 +410,7 @@ def own_inode(ctx: Context, view: int, ino: int) -> None:
     """Copy an inherited inode, because the removal of a view finds chunks through its own ones."""
     if ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
         Copier(ctx, view, None, ctx.txn).inode(ino)
+        ctx.txn.forget_inherited()  # Its clones inherit the copy, which may count fewer names.
 
 
 def _mtime(ctx: Context, op: Publish) -> int:
