@@ -11,6 +11,7 @@
     python -m bench shared-cache               the GETs that remain with three shared caches
     python -m bench s3-clients                 obstore and aioboto3 at a distance
     python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
+    python -m bench damage --against DIR       what the running digest and the scans cost
     python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench defaults crowd --against DIR    what the caches of mounts can slow down
@@ -46,7 +47,7 @@ from typing import Final, NamedTuple
 import uvloop
 
 from bench import console, features, goals
-from bench.cluster import commands, continuous, fair_share, nodes, standard_workloads
+from bench.cluster import commands, continuous, damage, fair_share, nodes, standard_workloads
 from bench.data import exports, gateway, imports, s3_clients, tokens
 from bench.fleet import data as fleet_data
 from bench.fleet import nodes as fleet_nodes
@@ -123,6 +124,7 @@ GROUPS: Final = {
     "watch": Group(features.watches),
     "gc": Group(features.collector),
     "history": Group(history.run, 1.0, 5),
+    "damage": Group(damage.run, 1.0, 7),
     "backup-creates": Group(continuous.creates, 4.0, 5),
     "backup-restore": Group(continuous.restores, 1.0),
     "shards": Group(features.sharded),
@@ -216,7 +218,8 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, ceiling, commands, programs, defaults, crowd, dlio and fleet",
+        help="a column in distance, ceiling, commands, programs, defaults, crowd, damage, dlio"
+        " and fleet",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")

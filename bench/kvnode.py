@@ -82,7 +82,7 @@ class PairMachine:
         self._kv = kv
         stored = kv.get(Family.META, _APPLIED)
         self._applied = msgspec.msgpack.decode(stored, type=Applied) if stored else Applied()
-        self._hash = kv.get(Family.META, _HASH) or b""
+        self._hash = kv.get(Family.META, _HASH) or bytes(16)
         self._decode = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
 
     def open(self) -> Applied:
@@ -109,7 +109,7 @@ class PairMachine:
         return self._hash
 
     def digest(self) -> bytes:
-        return self._hash
+        return b""
 
     def image(self) -> ImageSource:
         raise AssertionError(_NO_IMAGES)

@@ -41,7 +41,8 @@ class Driver:
     """Steps one group in the running loop.
 
     After a fatal error it ends the process through `exit_process`, without any clean-up: everything
-    that was promised is on disk, and memory can't be trusted any more.
+    that was promised is on disk, and memory can't be trusted any more. `find_cause` may
+    replace the error that is logged.
     """
 
     def __init__(
@@ -50,10 +51,12 @@ class Driver:
         network: TcpNetwork,
         *,
         exit_process: Callable[[int], object] = os._exit,
+        find_cause: Callable[[BaseException], BaseException] = lambda error: error,
     ) -> None:
         self._group = group
         self._network = network
         self._exit_process = exit_process
+        self._find_cause = find_cause
         self._loop = asyncio.get_running_loop()
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
@@ -103,7 +106,7 @@ class Driver:
         try:
             self._group.step()
         except BaseException as error:  # noqa: BLE001 - any error may have broken a promise
-            self._fail(error)
+            self._fail(self._find_cause(error))
             return
         self._was_slow = self._group.clock.monotonic_ns() - started_ns > _LATE_NS
         while self._group.warnings:

@@ -38,6 +38,10 @@ class TooFarBehind(Refused):
     """The peers have dropped entries that this node needs, so it can't serve reads."""
 
 
+class Quarantined(Refused):
+    """This node's state is damaged, or in doubt, so it serves nothing."""
+
+
 class MembershipRefused(Refused):
     """The change of members is not safe now, or never; the message gives the remedy."""
 
@@ -106,10 +110,6 @@ class LogDamaged(Fatal):
 
 class StartRefused(Fatal):
     """Log, state machine and identity do not belong together."""
-
-
-class Diverged(Fatal):
-    """This node's results differ from the leader's at the same index."""
 
 
 class DiskFailed(Fatal):

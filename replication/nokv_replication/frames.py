@@ -13,7 +13,7 @@ import msgspec
 
 from nokv_replication.errors import HandshakeRefused, LogDamaged, ProtocolError, RemovedFromGroup
 from nokv_replication.identity import FORMAT, Incarnation, NodeId
-from nokv_replication.types import Skip, Times
+from nokv_replication.types import Skip, Tie, Times
 
 FRAME_MAX_BYTES = 8 << 20
 """Limit for one frame on the wire."""
@@ -108,8 +108,8 @@ class Ack(msgspec.Struct, tag=2, frozen=True, array_like=True, forbid_unknown_fi
     """Answers the append frame `sequence` of `term`, once its entries are durable.
 
     `success`: the log equals the leader's up to `next_index` - 1. `reset`: it does not; continue at
-    `next_index`. The other fields describe the follower: its applied position with the running hash
-    of its results, its wall clock, its free disk space, and how long its recent log syncs took.
+    `next_index`. The other fields describe the follower: its applied position with its fingerprint
+    (`Quarantine.report`), its wall clock, its free disk space, and how long its last syncs took.
     """
 
     term: Count
@@ -204,9 +204,9 @@ class TooFar(msgspec.Struct, tag=12, frozen=True, array_like=True, forbid_unknow
 
 
 class Mismatch(msgspec.Struct, tag=13, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The receiver's results up to `index` differ from the leader's.
+    """After entry `index`, the receiver differs from the leader, whose fingerprint this is.
 
-    `fingerprint` is the leader's running hash.
+    A majority agrees with the leader, unless that is of an older build (`comparing_format`).
     """
 
     term: Count
@@ -232,6 +232,40 @@ class Removed(msgspec.Struct, tag=15, frozen=True, array_like=True, forbid_unkno
     index: Count
 
 
+class Compare(msgspec.Struct, tag=16, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Asks for the fingerprint after entry `index`, and reports a tie."""
+
+    term: Count
+    index: Count
+    tie: Tie
+
+
+class Compared(msgspec.Struct, tag=17, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Answers `Compare`."""
+
+    term: Count
+    index: Count
+    fingerprint: Fingerprint
+
+
+class OrderKind(IntEnum):
+    """Numbers are never reused."""
+
+    SERVE = 0
+    """No intact voter remains, so the damaged ones serve for another election timeout."""
+    HEAL = 1
+    """An operator trusts the leader's state. The other fields are those of `Mismatch`."""
+
+
+class Order(msgspec.Struct, tag=18, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What the leader wants of a replica that is damaged or differs."""
+
+    term: Count
+    kind: OrderKind
+    index: Count = 0
+    fingerprint: Fingerprint = b""
+
+
 Body = (
     Append
     | Ack
@@ -248,6 +282,9 @@ Body = (
     | Mismatch
     | TimeoutNow
     | Removed
+    | Compare
+    | Compared
+    | Order
 )
 
 

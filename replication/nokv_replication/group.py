@@ -19,6 +19,7 @@ from nokv_replication.errors import (
     NotLeader,
     OutcomeUnknown,
     ProtocolError,
+    Quarantined,
     Refused,
     RemovedFromGroup,
     ReplicationError,
@@ -45,13 +46,16 @@ from nokv_replication.members.configurations import Configurations
 from nokv_replication.members.membership import Membership, check_start
 from nokv_replication.ports import Clock, Disk, Machine, Network
 from nokv_replication.raft._pysyncobj import Core
+from nokv_replication.raft.agreement import Agreement
 from nokv_replication.raft.apply import Applier
+from nokv_replication.raft.fingerprints import results_of
 from nokv_replication.raft.leader_transfer import Transfer
 from nokv_replication.raft.leadership import Leadership
 from nokv_replication.raft.member_changes import Changes
 from nokv_replication.raft.outbox import Outbox
 from nokv_replication.raft.peers import Peers
 from nokv_replication.raft.pre_vote import PreVotes
+from nokv_replication.raft.quarantine import Outvoted, Quarantine
 from nokv_replication.raft.reads import Reads
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.raft.sending import Sending
@@ -62,12 +66,14 @@ from nokv_replication.types import (
     NEVER_NS,
     Applied,
     ChangeDone,
+    Condition,
     Counters,
     GroupConfig,
     ProposeDone,
     ReadDone,
     Role,
     Status,
+    Tie,
     Times,
 )
 
@@ -107,11 +113,16 @@ class Group:
         needed_machine_format: Callable[[], int] = lambda: 0,
         on_role_change: RoleChange | None = None,
         free_bytes: Callable[[], int] | None = None,
+        condition: Condition = Condition.INTACT,
+        on_outvoted: Outvoted = lambda _reason, _is_ordered: Condition.DAMAGED,
     ) -> None:
         """Open log and machine, and check that they belong together.
 
         The peers receive `machine_format` (`PeerStatus.machine_format`). A peer whose own format is
         lower than `needed_machine_format` is refused.
+
+        The owner remembers the `condition` of the state from one process to the next. It learns of
+        a verdict through `on_outvoted`, and of its end through `Machine.install`.
 
         Raises:
             ConfigurationError: the addresses do not fit the identity.
@@ -143,13 +154,16 @@ class Group:
             self._configurations,
         )
         self._membership.needed_machine_format = needed_machine_format
-        self._applier = Applier(machine, self._log, config, clock, self.counters, skips)
+        is_lost = Condition.LOST in condition
+        self._applier = Applier(machine, self._log, config, clock, self.counters, skips, is_lost)
         check_start(self._log, self._applier.applied, self._membership)
-        self._membership.open(self._log, self._applier.applied)
+        self._membership.open(self._log, self._applier.applied, is_lost=is_lost)
         self._network = network
         Core.enter(self._now_ns, rng)
         self._core = Core(identity.node, config, self._log, self)
         self._core.start_at(self._applier.applied.index)
+        self._peers = Peers(self._core, self._log, config, self.counters)
+        self._make_comparisons(condition, on_outvoted)
         self._make_consensus()
         self._make_surroundings(machine)
         self.wake: Callable[[], None] = lambda: None
@@ -169,14 +183,38 @@ class Group:
         self._applied_index = -1
         self._more_to_prepare = False
         self._compaction = LogCompaction(self._log, config)
-        self._stopped = self._failed = False
+        self._stopped = self._failed = self._is_closed = False
         self._reconfigure()
+
+    def _make_comparisons(self, condition: Condition, on_outvoted: Outvoted) -> None:
+        """Create the parts that find a damaged replica, and keep it from doing harm."""
+        self._quarantine = Quarantine(
+            condition,
+            on_outvoted,
+            self._core,
+            self._log,
+            self._peers,
+            self._applier,
+            self._configurations,
+            self._config,
+            self.counters,
+            self._send,
+        )
+        self._agreement = Agreement(
+            self._identity.node,
+            self._core,
+            self._peers,
+            self._applier,
+            self._quarantine,
+            self._configurations,
+            self._config,
+            self._send,
+        )
 
     def _make_consensus(self) -> None:
         """Create the parts that decide: elections, replication, reads and member changes."""
         identity, config, clock = self._identity, self._config, self.clock
         core, log, counters = self._core, self._log, self.counters
-        self._peers = Peers(core, log, config, counters)
         self._peers.warn = self.warnings.append
         self._pre_votes = PreVotes(core, log, config, counters)
         self._reads = Reads(config, counters, self._send)
@@ -199,6 +237,8 @@ class Group:
             log,
             self._peers,
             self._applier,
+            self._quarantine,
+            self._agreement,
             self._pre_votes,
             self._reads,
             self._timekeeper,
@@ -228,6 +268,7 @@ class Group:
             self._peers,
             self._receiver,
             self._applier,
+            self._quarantine,
             self._outbox,
             clock,
             self._send,
@@ -239,6 +280,8 @@ class Group:
             machine=machine,
             applier=self._applier,
             receiver=self._receiver,
+            quarantine=self._quarantine,
+            agreement=self._agreement,
             network=network,
             clock=clock,
             config=config,
@@ -250,6 +293,7 @@ class Group:
         self._status = StatusReporter(
             transfer=self._transfer,
             images=self._images,
+            agreement=self._agreement,
             identity=identity,
             config=config,
             core=core,
@@ -298,6 +342,7 @@ class Group:
         assert state.epoch == 0, "the old connection must be reported as lost first"
         state.epoch = epoch
         state.received_sequence = 0
+        state.compares = self._membership.machine_format(peer) >= self._config.comparing_format
         self._peers.configure(self._identity.node, self._configurations)
         self._inbox.append((peer, epoch, 1, None))
         self._wake_for_all()
@@ -383,7 +428,13 @@ class Group:
         if self._role != Role.LEADER:
             self.counters.failed_not_leader += 1
             return NotLeader(self._likely_leader())
-        return self._proposals.refusal(size_bytes, self._applier.waiting)
+        return self._doubt() or self._proposals.refusal(size_bytes, self._applier.waiting)
+
+    def _doubt(self) -> Quarantined | None:
+        """Return why this node's state may answer no request, or None."""
+        if self._role == _LEADER and self._agreement.holds_clients:
+            return Quarantined("the nodes have different results, and none has a majority")
+        return self._quarantine.refusal()
 
     def read_index(self, done: ReadDone) -> None:
         """Call `done(index)` once the machine holds everything acknowledged before this call.
@@ -392,8 +443,9 @@ class Group:
         the machine inside the callback is linearizable. On failure the callback receives a
         `Refused` error.
         """
-        if self._stopped:
-            done(Stopped("this group was stopped"))
+        refusal = Stopped("this group was stopped") if self._stopped else self._doubt()
+        if refusal is not None:
+            done(refusal)
             return
         self._reads.add(done)
         self.wake()
@@ -430,8 +482,9 @@ class Group:
         self._leadership.timekeeper.raise_wall(wall_ns, ahead_max_ns)
 
     def fingerprint_at(self, index: int) -> bytes | None:
-        """Return the machine's running hash after a recent entry, or None."""
-        return self._applier.fingerprint_at(index)
+        """Return the hash of all results after a recent entry if a majority has it, or None."""
+        found = self._applier.fingerprints.at(index)
+        return results_of(found) if found and self._agreement.has_agreed_results(index) else None
 
     @property
     def apply_ns(self) -> int:
@@ -452,10 +505,81 @@ class Group:
         self._images.stop()
         self._applier.deliver()
         if not self._failed:
-            if self._applier.between_entries and self._applier.applied.index:
+            applier = self._applier
+            if applier.between_entries and applier.applied.index and not self.is_quarantined:
                 self._applier.commit()
             self._outbox.sync()
         self._log.close()
+
+    # ------------------------------------------------------------------ damage
+
+    def set_condition(self, condition: Condition) -> None:
+        """Report what the owner has found out about the state. A lost state remains lost."""
+        self._quarantine.condition = condition | (self._quarantine.condition & Condition.LOST)
+        self._wake_for_all()
+
+    def set_unchecked(self, unchecked: bool) -> None:  # noqa: FBT001
+        """Set whether the first check of the state still runs, so that others should lead."""
+        self._quarantine.is_unchecked = unchecked
+
+    def digest_changed(self) -> None:
+        """Report that the machine has corrected its digest; call between entries only."""
+        self._applier.forget_fingerprints()
+        self._agreement.forget()
+
+    def trust(self) -> None:
+        """Let the other replicas take this one's state when it leads, unless they outvote it."""
+        self._agreement.trust()
+
+    def may_copy(self, index: int) -> bool:
+        """Return whether an image of the state after an entry may be stored elsewhere."""
+        return self._agreement.may_copy(index)
+
+    @property
+    def is_quarantined(self) -> bool:
+        """Whether this replica applies and serves nothing, because its state is damaged."""
+        return self._quarantine.is_closed
+
+    @property
+    def condition(self) -> Condition:
+        """What is known of this replica's state."""
+        return self._quarantine.condition
+
+    @property
+    def is_doubted(self) -> bool:
+        """Whether a leader of an older build has other results than this replica."""
+        return self._quarantine.is_doubted
+
+    @property
+    def tie(self) -> Tie:
+        """What the voters disagree about, without a majority for either side."""
+        return self._agreement.tie
+
+    @property
+    def has_compared(self) -> bool:
+        """Whether this leader knows of each voter if its state is equal, different or damaged."""
+        return self._agreement.has_compared
+
+    def _mind_damage(self, *, leads: bool) -> None:
+        """Judge the replicas as their leader, and stop serving if this one is quarantined."""
+        quarantine, now_ns = self._quarantine, self._now_ns
+        if leads:
+            self._agreement.step()
+        if leads and (quarantine.condition or quarantine.is_unchecked):
+            heirs = quarantine.lead(has_committed=self._leads())
+            self._transfer.hand_over(heirs, "its state is damaged or not checked yet", now_ns)
+        if leads and not quarantine.condition:
+            for peer in self._peers.wanting_images(self._applier.durable_index, now_ns):
+                self._images.sender.need(peer, now_ns)
+        was_closed, self._is_closed = self._is_closed, quarantine.is_closed
+        if self._is_closed and not was_closed:
+            self._fail_proposals(NotLeader(None))
+            self._reads.step_down(None)
+            self._reads.stop(Quarantined("this node's state is damaged: ask another node"))
+
+    def _apply_limit(self, commit_index: int) -> int:
+        """Return the last entry that may be applied."""
+        return 0 if self._quarantine.is_closed else min(commit_index, self._log.synced_index)
 
     # ------------------------------------------------------------------ members and leadership
 
@@ -495,12 +619,14 @@ class Group:
                     f"leadership is being transferred to node {self._transfer.target}: retry there"
                 )
                 raise TransferFailed(message)
+            if (refusal := self._quarantine.refusal()) is not None:
+                raise refusal
             if not (self._leads() and self._leadership.members_applied):
                 message = "this leader has not committed an entry of its own term yet: retry"
                 raise MembershipRefused(message)
             change()
-        except Refused as refusal:
-            done(refusal)
+        except Refused as error:
+            done(error)
             return
         self._wake_for_all()
 
@@ -563,7 +689,7 @@ class Group:
         self._failed = True
         now_ns = self.clock.monotonic_ns() - self._zero_ns
         assert now_ns >= self._now_ns
-        self._now_ns = self._sending.now_ns = now_ns
+        self._now_ns = self._sending.now_ns = self._quarantine.now_ns = now_ns
         self.counters.steps += 1
         is_short = now_ns < self._full_step_ns and self._has_only_reads()
         if is_short:
@@ -637,15 +763,16 @@ class Group:
         self._peers.restore_held()
         self._note_role()
         leads = self._role == _LEADER
-        if leads:
+        self._transfer.expire(now_ns)
+        self._mind_damage(leads=leads)
+        if leads and not self._agreement.holds_clients:  # no session may expire meanwhile
             self._timekeeper.advance(now_ns)
         # Read before this step appends anything, so that every entry counted as held by this node
         # was synced by an earlier step.
         commit_index, last_index = core.commit_index(), log.last_index
-        self._transfer.expire(now_ns)
         if leads and self._leads():
             self._transfer.hand_over_if_unfit(now_ns)
-            if self._transfer.target is None:
+            if self._transfer.target is None and not self._is_closed:
                 self._leadership.append(now_ns)
             self._transfer.pursue(now_ns)
         if not self._reads.idle:
@@ -656,7 +783,7 @@ class Group:
         if not leads:
             # Acknowledge before applying, because the leader waits for the acknowledgement.
             self._outbox.sync_and_release()
-        self._apply(min(commit_index, log.synced_index))
+        self._apply(self._apply_limit(commit_index))
         self._outbox.sync_and_release()
         if applier.between_entries:
             self._reads.finish(applier.applied.index)
@@ -664,8 +791,11 @@ class Group:
             applier, self._images.sender, committed=applier.commit_if_due()
         )
         self._more_to_prepare = log.prepare()
+        sends = leads and not self._quarantine.condition
+        if leads and not sends:
+            self._images.step_down()
         # Send images even before an entry of this term is committed: a quorum may need one first.
-        self._images.step(now_ns, leads=leads, log_bytes_max=self._compaction.image_log_bytes_max)
+        self._images.step(now_ns, leads=sends, log_bytes_max=self._compaction.image_log_bytes_max)
 
     def _send_appends(self, commit_index: int, *, appended: bool) -> None:
         """Send a new entry to just a quorum if that suffices, or else what is due to all peers."""
@@ -699,6 +829,8 @@ class Group:
 
     def _image_installed(self, applied: Applied) -> None:
         """Continue from an installed image, which includes the configuration in force."""
+        self._quarantine.condition = Condition.INTACT
+        self._agreement.forget()
         self._proposals.applied(applied.index)
         self._membership.open(self._log, applied)
         self._reconfigure()
@@ -721,10 +853,11 @@ class Group:
         # The leader appends nothing during a transfer, nor before it knows a quorum's clocks. The
         # acknowledgement that completes the quorum calls `wake`.
         may_append = transfer_ns is None and self._leads() and self._timekeeper.has_clocks(quorum)
+        may_append &= not self._is_closed
         if may_append and (self._proposals or self._changes) and self._leadership.members_applied:
             return now
         commit_index, synced_index = core.commit_index(), self._log.synced_index
-        if not applier.between_entries or applier.applied.index < min(commit_index, synced_index):
+        if not applier.between_entries or applier.applied.index < self._apply_limit(commit_index):
             return now
         if quorum == 1 and commit_index < synced_index and core.is_leader():
             return now
@@ -738,14 +871,16 @@ class Group:
             if may_append:
                 tick_ns = self._leadership.tick_due_ns()
         elif self._may_campaign():
-            retry = self._pre_votes.retry_at_ns()
-            deadline = core.election_deadline_ns()
-            first_ns = min(first_ns, deadline if retry is None else max(deadline, retry))
+            deadline = max(core.election_deadline_ns(), self._pre_votes.retry_at_ns() or 0)
+            first_ns = min(first_ns, max(deadline, self._campaign_due_ns()))
         images_ns = self._images.next_deadline_ns(now)
         for due_ns in (tick_ns, self._commit_due_ns(), images_ns, transfer_ns):
             if due_ns is not None and due_ns < first_ns:
                 first_ns = due_ns
         return first_ns
+
+    def _campaign_due_ns(self) -> int:
+        return self._pre_votes.silent_at_ns(self._quarantine.campaign_delay_ns)
 
     def _commit_due_ns(self) -> int | None:
         due = self._applier.commit_due_ns()
@@ -771,6 +906,7 @@ class Group:
                 self._core.disconnected(peer)
                 self._peers[peer].forget_inflight()
                 self._reads.forget(peer)
+                self._agreement.withdraw(peer)
         self._inbox_bytes.clear()
 
     # ------------------------------------------------------------------ frames out
@@ -809,6 +945,8 @@ class Group:
         if asked_by_leader or quorum == 1:
             self.counters.elections_started += 1
             return True
+        if self._now_ns < self._campaign_due_ns():
+            return False
         if self._pre_votes.won(voters, quorum, self._now_ns):
             return True
         question = self._pre_votes.next_round(self._now_ns)
@@ -855,6 +993,7 @@ class Group:
         if role == Role.LEADER:
             self.counters.elections_won += 1
             self._peers.begin_term(self._now_ns)
+            self._agreement.forget()
             self._send_now = True
         if self._on_role_change is not None and role != was:
             reason = reason_of(was, role, newer_term=newer_term, leader=leader)

@@ -12,6 +12,8 @@ from nokv_replication.types import Applied, Times
 
 IMAGE_PIECE_MAX_BYTES = 256 << 10
 """Limit for a piece of a state image, which is one chunk on the wire."""
+HASH_BYTES = 16
+"""Size of `Machine.fingerprint` and of `Machine.digest`."""
 
 
 class Clock(Protocol):
@@ -155,7 +157,11 @@ class ImageSource(Protocol):
         """Return the approximate size of all pieces, for progress reports."""
 
     def read(self) -> bytes:
-        """Return the next piece, of 1 to `IMAGE_PIECE_MAX_BYTES`, or b"" after the last."""
+        """Return the next piece, of 1 to `IMAGE_PIECE_MAX_BYTES`, or b"" after the last.
+
+        Raises:
+            ImageDamaged: the state contradicts its own digest, so the image has no end.
+        """
 
     def again(self) -> "ImageSource":
         """Start another pass over the same state, with the same pieces.
@@ -214,10 +220,10 @@ class Machine(Protocol):
         """Make everything applied durable; return the applied index that this covers."""
 
     def fingerprint(self) -> bytes:
-        """Return the running hash of all results up to the applied index (at most 32 bytes)."""
+        """Return the running hash of all results up to the applied index."""
 
     def digest(self) -> bytes:
-        """Return a hash of the whole state; only the simulator calls this."""
+        """Return a running hash of the state, or b"" if it is unknown; called after each entry."""
 
     def image(self) -> ImageSource:
         """Return the state as of the last durable commit; it does not change until it is closed.

@@ -9,6 +9,7 @@ from nokv_replication.images.exchange import Images
 from nokv_replication.members.membership import Membership
 from nokv_replication.ports import Clock
 from nokv_replication.raft._pysyncobj import Core
+from nokv_replication.raft.agreement import Agreement
 from nokv_replication.raft.apply import Applier
 from nokv_replication.raft.leader_transfer import Transfer
 from nokv_replication.raft.leadership import Leadership
@@ -26,6 +27,7 @@ class StatusReporter:
     """Collects the `Status` of a group between its steps."""
 
     images: Images
+    agreement: Agreement
     transfer: Transfer
     identity: Identity
     config: GroupConfig
@@ -117,6 +119,7 @@ class StatusReporter:
             machine_format=self.membership.machine_format(node),
             sync_ns=peer.sync_ns if leads else 0,
             lost_index=peer.lost_index,
+            differs=leads and self.agreement.differs(node),
         )
 
     def problem(self, role: Role, now_ns: int) -> str:
@@ -132,7 +135,7 @@ class StatusReporter:
         if self.membership.awaits_addition:
             advice = self.config.add_advice
             return f"this node waits to be added to the group: {advice}. {refusal}".rstrip()
-        if self.membership.members is None:
+        if self.membership.bootstrapping:
             return "waiting for the other initial members: " + (
                 refusal or "not all have been reached yet"
             )

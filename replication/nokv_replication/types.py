@@ -1,7 +1,7 @@
 """The values that a group exchanges with its owner: settings, outcomes, status and counters."""
 
 from collections.abc import Callable
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 
 import msgspec
 
@@ -20,6 +20,26 @@ class Role(IntEnum):
     FOLLOWER = 0
     CANDIDATE = 1
     LEADER = 2
+
+
+class Condition(IntFlag):
+    """What is known of a replica's state. Numbers are never reused."""
+
+    INTACT = 0
+    DAMAGED = 1
+    KEPT = 2
+    """With DAMAGED: it asks for no image, until an operator orders one."""
+    LOST = 4
+    """With DAMAGED: it cannot be used at all, so not even its position is known."""
+
+
+class Tie(IntEnum):
+    """What the voters disagree about, without a majority. Numbers are never reused."""
+
+    NONE = 0
+    RECORDS = 1
+    """Their states differ, but all results are equal."""
+    RESULTS = 2
 
 
 class Times(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -129,6 +149,10 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     image_hold_ns: int = 60_000 * MS
     """How long an image, and the part that a receiver has, is kept after the connection was lost.
     """
+    comparing_format: int = 0
+    """Peers with a lower machine format report no digest, and exit if they are told to differ."""
+    alerts_only: bool = False
+    """If set, no difference between replicas makes clients or images wait."""
     add_advice: str = "run the `nokv member add` line that `nokv init --join` printed"
     """The status shows this advice while the node waits to be added."""
     removed_advice: str = (
@@ -177,6 +201,8 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How long its recent log syncs took, from its acknowledgements."""
     lost_index: int = 0
     """Largest index that it acknowledged to this leader and later lacked; 0: none."""
+    differs: bool = False
+    """Its last report has contradicted this leader's state."""
 
 
 class DurationHistogram(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,6 +248,8 @@ class Counters(msgspec.Struct, kw_only=True):
     resets_ignored: int = 0
     reset_hints: int = 0
     next_index_repairs: int = 0
+    outvoted: int = 0
+    """Verdicts that a majority of the voters has another state than this node."""
     peers_set_back: int = 0
     """Members that reconnected without entries they had acknowledged to this leader."""
     window_full: int = 0

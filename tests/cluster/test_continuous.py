@@ -38,7 +38,7 @@ class Laptop:
     def main(self, *arguments, fails=False):
         self._capfd.readouterr()
         done = Done(main([*map(str, arguments)]), *self._capfd.readouterr())
-        assert bool(done.code) == fails, done
+        assert fails is None or bool(done.code) == fails, done
         return done
 
     def up(self, *arguments, fails=False):
@@ -87,7 +87,7 @@ class Laptop:
     def blocked(self, shard):
         """Let all requests for a shard's stream fail."""
         (folder,) = self.store.glob(f"streams/{self.id}-*/{shard:04x}")
-        aside = folder.rename(self.store.with_name("aside"))
+        aside = folder.rename(self.store.with_name(f"aside-{shard}"))
         folder.touch()
         yield
         folder.unlink()
@@ -156,6 +156,7 @@ def test_a_drill_retains_its_files_until_it_is_gone_and_its_changes_need_a_choic
     (mark,) = original.objects(f"backups/**/restored-{other.id}.json")
     mark.write_text('{"format":1}')
     original.write("/b")
+    wait_until(lambda: original("gc", "run", fails=None).code)  # once the grace period has passed
     assert other.id in "".join(original("gc", "run", fails=True)[1:])
     assert (other.read("/b"), other.read("/drill")) == (BODY, None)
     drill.kill()

@@ -285,6 +285,19 @@ def test_snapshots_and_trash(run: Run, cluster: LocalCluster) -> None:
     run(work)
 
 
+def test_the_base_of_a_clone_is_listed_at_its_path(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.workspaces.create("/data/v/origin")
+        await fs.clone("/data/v/origin", "/data/v/based", keep_base=True)
+        (base,) = await fs.snapshots.list("/data/v/based")
+        assert base.path == (await fs.snapshots.get(base.name)).path == b"/data/v/based"
+        await fs.snapshots.delete(base.name)
+        for name in ("based", "origin"):
+            await fs.workspaces.delete(f"/data/v/{name}")
+
+    run(work)
+
+
 def test_a_snapshot_above_lacks_it(run: Run, cluster, monkeypatch, capsys, tmp_path) -> None:
     monkeypatch.setenv("NOKV_CLUSTER", cluster.addresses)
 

@@ -190,10 +190,20 @@ def test_a_majority_runs_without_a_lost_node(nokv: Nokv, default: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_majority_runs_without_a_damaged_node(nokv: Nokv, default: Path) -> None:
+def test_a_truncated_state_is_repaired(nokv: Nokv, default: Path) -> None:
     assert nokv("up", "--nodes=3", "--free-ports").code == 0
     assert nokv("down").code == 0
     os.truncate(default / "node-3/data/shard-0/state/data.mdb", 8192)
+    assert (nokv("up").code, nokv("mkdir", "/d").code) == (0, 0)
+    assert (default / "node-3/data/shard-0/state.damaged").is_dir()
+
+
+@pytest.mark.long
+def test_a_majority_runs_without_a_damaged_node(nokv: Nokv, default: Path) -> None:
+    assert nokv("up", "--nodes=3", "--free-ports").code == 0
+    assert nokv("down").code == 0
+    segment = min(default.glob("node-3/data/shard-0/log/*.log"))
+    segment.write_bytes(b"damaged" + segment.read_bytes()[7:])
     assert (nokv("up").code, nokv("mkdir", "/d").code) == (2, 0)
     assert (nokv("member", "remove", "3").code, nokv("up").code) == (0, 0)
 

@@ -32,6 +32,7 @@ from nokv.testing.evidence import compare_digests
 from nokv.testing.s3server import S3Server
 from nokv.testing.writers import Writer, check_writers, writing
 from nokv.types.formats import FIRST_STATE_FORMAT, FOREIGN_FORMAT, RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.gc import GetWaiting, WaitingReply
 from nokv.types.values import InodeFlag
 
 pytestmark = pytest.mark.cluster
@@ -79,6 +80,10 @@ async def equal_digests(cluster: LocalCluster) -> None:
     replies = await compare_digests(addresses[leader], addresses)
     assert len(replies) == len(addresses)
     assert len({reply.digest for reply in replies.values()}) == 1
+
+
+def repaired(cluster: LocalCluster) -> list[int]:
+    return [node for node in cluster.nodes if cluster.status(node)["health"]["repaired_ns"]]
 
 
 def up(cluster: LocalCluster) -> str:
@@ -146,11 +151,13 @@ def load_of(
 
 
 @contextmanager
-def released_cluster(build: dict[str, str], released: int, home: Path) -> Iterator[LocalCluster]:
+def released_cluster(
+    build: dict[str, str], released: int, home: Path, settings: dict[str, int] = FAST
+) -> Iterator[LocalCluster]:
     """Run three nodes of a released build."""
     ports = free_ports(9, random.Random())
     members = [NodePorts(i + 1, *ports[3 * i : 3 * i + 3]) for i in range(3)]
-    with LocalCluster(create_cluster(build, home, members, FAST)) as cluster:
+    with LocalCluster(create_cluster(build, home, members, settings)) as cluster:
         for node in cluster.nodes:
             cluster.start_node(node, build)
         cluster.wait_ready(timeout_s=DEADLINE_S)
@@ -224,6 +231,7 @@ def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_
         ):
             asyncio.run(upgrade(cluster, old_client, new_client))
         asyncio.run(check_old_flags(cluster, int(sharded)))
+        assert repaired(cluster) == []
         for node in cluster.nodes:  # a node outlives the crash of a further shard
             assert '"level": "critical"' not in cluster.folder.log_path(node).read_text()
         refuse_old_fsck(cluster, released_build)
@@ -234,6 +242,51 @@ def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_
         assert cluster.wait_exit(node, DEADLINE_S) == 2, "a build that is too old refuses the state"
         assert f"format {newest}" in cluster.folder.log_tail(node)
         cluster.restart(node, DEADLINE_S)
+
+
+async def make_one_replica_differ(cluster: LocalCluster, node: int, build: dict[str, str]) -> None:
+    """In 0.4.0, a node that has not restarted remembers what a deleted view had inherited."""
+    async with connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await fs.mkdir("/origin")
+        await fs.mkdir("/rolled-back")
+        await fs.clone("/origin", "/remaining")
+        await fs.snapshots.create("/rolled-back", "kept", hold=True)
+        await fs.rollback("/rolled-back", "kept", keep_s=1)
+        await fs.remove_tree("/rolled-back")
+    async with connect(cluster.addresses, token=cluster.folder.token) as fs:
+        async with asyncio.timeout(DEADLINE_S):
+            while (await fs.core.read(GetWaiting(), WaitingReply)).views_dead:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        await in_thread(cluster.wait_caught_up, node)
+        assert await in_thread(cluster.stop, node) == 0
+        await in_thread(cluster.restart, node, DEADLINE_S, build)
+        await fs.clone("/rolled-back", "/clone", at="kept")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.allow_logs("state is damaged", "state is repaired")
+def test_replicas_of_0_4_0_that_differ_are_upgraded_and_repaired(tmp_path: Path) -> None:
+    build = unpack_released(tmp_path / "released", 25)
+
+    async def upgrade(cluster: LocalCluster) -> None:
+        await make_one_replica_differ(cluster, 2, build)
+        with pytest.raises(AssertionError):
+            await equal_digests(cluster)
+        async with writers_of(cluster, tmp_path / "journals") as writers:
+            for node in cluster.nodes:
+                assert await in_thread(cluster.stop, node) == 0
+                await in_thread(cluster.restart, node, DEADLINE_S)
+                await more(writers)
+            await in_thread(cluster.wait_upgraded, DEADLINE_S)
+            await in_thread(until, lambda: repaired(cluster))
+            await more(writers)
+        await equal_digests(cluster)
+
+    settings = FAST | {"worker.grace_ms": 500}
+    with released_cluster(build, 25, tmp_path / "cluster", settings) as cluster:
+        asyncio.run(upgrade(cluster))
+        assert repaired(cluster) == [2]
 
 
 @pytest.mark.long

@@ -111,6 +111,18 @@ tests:
       - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -180000x90}
+      - {series: 'nokv_state_repaired_seconds{job="nokv", instance="a"}', values: 60x90}
+      - {series: 'nokv_state_damaged{job="nokv", instance="serves"}', values: 1x90}
+      - {series: 'nokv_state_quarantined{job="nokv", instance="serves"}', values: 0x90}
+      - {series: 'nokv_state_damaged_again{job="nokv", instance="serves"}', values: 0x90}
+      - {series: 'nokv_state_damaged{job="nokv", instance="again"}', values: 1x90}
+      - {series: 'nokv_state_quarantined{job="nokv", instance="again"}', values: 1x90}
+      - {series: 'nokv_state_damaged_again{job="nokv", instance="again"}', values: 1x90}
+      - {series: 'nokv_state_damaged{job="nokv", instance="heals"}', values: 1x90}
+      - {series: 'nokv_state_quarantined{job="nokv", instance="heals"}', values: 1x90}
+      - {series: 'nokv_state_damaged_again{job="nokv", instance="heals"}', values: 0x90}
+      - {series: 'nokv_state_tie{job="nokv", instance="a"}', values: 1x90}
+      - {series: 'nokv_deletions_wait_seconds{job="nokv", instance="a"}', values: 86000+60x90}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 2e6x90}
       - {series: 'nokv_tls_client_expires_seconds{job="nokv", instance="a", client="x"}', values: 2e6x90}
       - {series: 'nokv_tls_client_expires_seconds{job="nokv", instance="a", client="y"}', values: 3e6x90}
@@ -143,5 +155,9 @@ tests:
           - {labels: '{alertname="NoKVMountErrors"}', value: 2}
           - {labels: '{alertname="NoKVMountCrashed"}', value: 2}
           - {labels: '{alertname="NoKVMountWaits"}', value: 1}
+          - {labels: '{alertname="NoKVStateRepaired"}', value: 1}
+          - {labels: '{alertname="NoKVStateDamaged"}', value: 2}
+          - {labels: '{alertname="NoKVStateTie"}', value: 1}
+          - {labels: '{alertname="NoKVDeletionsWait"}', value: 1}
           - {labels: '{alertname="NoKVMountLostChanges"}', value: 2}
           - {labels: '{alertname="NoKVVolumeDown"}', value: 1}

@@ -1,13 +1,13 @@
-"""A disk changes a bit in the state of one node."""
+"""A disk changes a bit in the state of one node, and no scan finds it."""
 
 from __future__ import annotations
 
 import json
 
 import pytest
+from tests.waiting import until
 
 import nokv
-import nokv.errors
 from nokv.backup.compare_replicas import outvoted
 from nokv.cli.admin.fsck import EXIT_DAMAGED
 from nokv.cli.main import main
@@ -18,7 +18,7 @@ RIGHT, WRONG = b"batch_size=64 of a small file", b"batch_size=65 of a small file
 
 @pytest.mark.long
 @pytest.mark.cluster
-@pytest.mark.allow_logs("its records differ")
+@pytest.mark.allow_logs("its records differ", "damaged")
 def test_no_reader_and_no_backup_gets_the_changed_bytes(tmp_path, capfd) -> None:
     with LocalCluster.start() as cluster:
         with nokv.connect_sync(cluster.addresses) as fs:
@@ -29,7 +29,7 @@ def test_no_reader_and_no_backup_gets_the_changed_bytes(tmp_path, capfd) -> None
         (state,) = cluster.folder.node_path(victim).glob("data/shard-0/state/data.mdb")
         assert RIGHT in state.read_bytes()
         state.write_bytes(state.read_bytes().replace(RIGHT, WRONG))
-        cluster.start_node(victim)
+        cluster.start_node(victim, {"NOKV_NODE_DAMAGE_SCAN_PAUSE_MS": "0"})
         cluster.wait_ready()
         cluster.wait_caught_up(victim)
 
@@ -49,9 +49,9 @@ def test_no_reader_and_no_backup_gets_the_changed_bytes(tmp_path, capfd) -> None
         assert run("member", "transfer", str(victim)) == 0
         with nokv.connect_sync(cluster.addresses) as fs:
             assert fs.read_bytes("/small") == RIGHT
-            with pytest.raises(nokv.errors.NokvError):  # it may have lost its leadership before
-                fs.within(2).reading_from(victim).read_bytes("/small")
-        assert cluster.wait_exit(victim) != 0
+            until(lambda: (cluster.status(victim) or {}).get("health", {}).get("repaired_ns"))
+            cluster.wait_ready()
+            assert fs.reading_from(victim).read_bytes("/small") == RIGHT
 
 
 @pytest.mark.parametrize(

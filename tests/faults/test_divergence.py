@@ -20,6 +20,7 @@ from nokv.types.values import Caller
 
 pytestmark = pytest.mark.cluster
 
+NO_REPAIR = {"NOKV_NODE_DAMAGE_ALERTS_ONLY": "true"}
 RESERVED = {Family.LOCK, Family.REF, Family.FIELDS}
 """Nothing writes them yet."""
 
@@ -75,6 +76,7 @@ def one_byte_in_each_family(path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.allow_logs("damaged")
 def test_one_byte_in_any_family_of_one_replica_changes_its_digest() -> None:
     async def main(cluster: LocalCluster) -> None:
         addresses = {member.node: member.rpc_address for member in cluster.members}
@@ -91,7 +93,7 @@ def test_one_byte_in_any_family_of_one_replica_changes_its_digest() -> None:
                 assert await asyncio.to_thread(cluster.stop, victim) == 0
                 path = state_path(cluster.folder.node_path(victim) / "data")
                 await asyncio.to_thread(one_byte_in_each_family, path)
-                await asyncio.to_thread(cluster.restart, victim)
+                await asyncio.to_thread(cluster.restart, victim, environ=NO_REPAIR)
                 leader = await asyncio.to_thread(cluster.leader)
                 replies = await compare_digests(addresses[leader], addresses)
         right = replies[leader]

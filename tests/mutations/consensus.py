@@ -398,10 +398,10 @@ STATE = {
         RANDOM,
     ),
     "divergence: not compared": off(
-        "raft/receiver.py",
-        "if mine is not None and mine != body.fingerprint:",
-        "if False:",
-        GROUP,
+        "raft/agreement.py",
+        "index if contradict(mine, theirs) else None",
+        "None",
+        RANDOM,
     ),
     "apply: time falls": off(
         "raft/apply.py",

@@ -18,6 +18,8 @@ class Atlas:
         self._initial_members = initial_members
         self._configurations = configurations
         self.lost: dict[int, str] = {}
+        self.damaged: set[int] = set()
+        """Their states cannot be trusted until they are healed, so they count as lost."""
         # Voters of changes that were asked for and may be on their way into the log.
         self._planned: dict[int, frozenset[int]] = {}
         self._token = 0
@@ -42,12 +44,12 @@ class Atlas:
         """Whether the group survives without what this node holds."""
         if node in self.lost:
             return True
-        lost = {*self.lost, node}
+        lost = {*self.lost, *self.damaged, node}
         return all(self._survives(voters, lost) for voters in self.voters())
 
     def survives_with(self, voters: frozenset[int]) -> bool:
         """Whether a configuration of these voters would be alive with what is lost already."""
-        return self._survives(voters, set(self.lost))
+        return self._survives(voters, {*self.lost, *self.damaged})
 
     @staticmethod
     def _survives(voters: frozenset[int], lost: set[int]) -> bool:

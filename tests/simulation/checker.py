@@ -118,6 +118,10 @@ class Checker:
         if replica is not None:
             self.lost.setdefault(node, []).append(replica)
 
+    def state_lost(self, node: int) -> None:
+        """The node's next processes start at the base of their log."""
+        self.replicas[node].durable = 0
+
     def started(self, node: int, group: Group) -> None:
         """A process opened its log and machine: nothing it promised may be missing."""
         replica = self.replicas.setdefault(node, Replica())

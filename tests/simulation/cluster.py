@@ -14,6 +14,7 @@ from random import Random
 import msgspec
 from tests.simulation.atlas import Atlas
 from tests.simulation.checker import Checker, Configuration, Violation
+from tests.simulation.damage import SHARE, Damage
 from tests.simulation.disk import Crash, SimDisk
 from tests.simulation.faults import Faults
 from tests.simulation.machine import ListStorage
@@ -24,6 +25,7 @@ from tests.simulation.swarm import CONFIG, KEEP_LITTLE_BYTES, Swarm, draw_swarm
 from tests.simulation.trace import Trace
 
 from nokv_replication import (
+    Condition,
     DiskFailed,
     Group,
     GroupConfig,
@@ -73,7 +75,7 @@ class Simulation:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._event_number = 0
         self._payload_number = 0
-        self._healing = False
+        self.is_healing = False
         self._storage = storage
         self.network = SimNetwork(self.rng, self.at)
         self.network.delay_ns = self.swarm.delay_ns
@@ -85,6 +87,8 @@ class Simulation:
             self.network.on_frame = lambda *frame: self.trace.frame(self.now_ns, *frame)
         self.addresses = {n: f"node-{n}:1" for n in range(1, self.swarm.nodes + 1)}
         self.atlas = Atlas(frozenset(self.addresses), self.checker.possible_configurations)
+        has_damage = swarm is None and storage is ListStorage
+        self.damage = Damage(self, Random(f"{seed} damage"), SHARE * has_damage)
         self.nodes = {n: self._new_node(n) for n in self.addresses}
         for node in self.nodes.values():
             self.start(node)
@@ -165,6 +169,13 @@ class Simulation:
             self.network, node.node, node.clock, on_call,
             partial(self._sends, node),
         )  # fmt: skip
+        open_image = port.open_image
+
+        def offer_image(peer: int) -> None:
+            self.damage.offers_image(node, peer)
+            open_image(peer)
+
+        port.open_image = offer_image
         try:
             group = Group(
                 identity=self._identity(node),
@@ -175,6 +186,8 @@ class Simulation:
                 network=port,
                 clock=node.clock,
                 rng=Random(self.rng.getrandbits(64)),
+                condition=node.storage.condition,
+                on_outvoted=partial(self.damage.outvoted, node),
             )
         except (Crash, DiskFailed) as error:
             self.stats[
@@ -375,7 +388,7 @@ class Simulation:
             raise Violation(message)
         node.founded = not group._membership.bootstrapping
         applier = group._applier
-        if applier.between_entries:
+        if applier.between_entries and not (self.atlas.damaged or self.damage.has_spread):
             self.checker.fingerprint(node.node, applier.applied.index, applier.fingerprint())
 
     # ------------------------------------------------------------------ clients
@@ -404,6 +417,7 @@ class Simulation:
 
         def done(outcome: ReadOutcome) -> None:
             if isinstance(outcome, int):
+                self.damage.serves(node)
                 mid = watched.mid_entry
                 checker.read(node.node, known, outcome, watched.applied.index, mid=mid)
                 stats["reads"] += 1
@@ -425,6 +439,7 @@ class Simulation:
         """
         self._reconnect_forever()
         self.faults.begin()
+        self.damage.begin()
         if steps is None:
             self.run_until(self.now_ns + duration_ns)
         else:
@@ -451,6 +466,8 @@ class Simulation:
         members = self._members().union(*configurations)
         able = [n for n in self.nodes.values() if n.node in members - set(self.atlas.lost)]
         self.rng.shuffle(able)
+        # Without its state a node may not know the members, so no quorum can count on its vote.
+        able.sort(key=lambda node: Condition.LOST in node.storage.condition)
         core: list[Node] = []
         for node in able:
             has = {n.node for n in core}
@@ -468,7 +485,7 @@ class Simulation:
 
     def heal(self) -> None:
         """Make a core whole and leave the rest broken; the core must become whole and go on."""
-        self._healing = True
+        self.is_healing = True
         core = self._choose_core()
         for node in self.nodes.values():
             if node not in core and not node.dead:
@@ -526,6 +543,8 @@ class Simulation:
         groups = [node.group for node in core if node.node in members]
         if not groups or any(group is None for group in groups):
             return False
+        if not self.damage.is_healed([node for node in core if node.node in members]):
+            return False
         applied = {group._applier.applied.index for group in groups if group is not None}
         last = {group._log.last_index for group in groups if group is not None}
         return len(applied) == 1 and applied == last
@@ -558,6 +577,6 @@ class Simulation:
                 f"{node.node}: {core.role().name} term {core.term()} leader {core.leader()}"
                 f" commit {core.commit_index()} applied {group._applier.applied.index}"
                 f" log {log.base_index}..{log.last_index} t{log.last_term}"
-                f" problem {group.status().problem!r}"
+                f" {node.storage.condition!r} {group.tie!r} problem {group.status().problem!r}"
             )
         return "\n  ".join(["", *lines, repr(self.swarm)])

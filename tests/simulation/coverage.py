@@ -46,6 +46,7 @@ COUNTED = (
     "failed_unknown",
     "segments_dropped",
     "wall_clamped",
+    "outvoted",
     "images_sent",
     "images_installed",
     "images_refused",

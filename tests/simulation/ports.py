@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Protocol
 
-from nokv_replication import Applied, ImageSink, ImageSource, Machine, Times
+from nokv_replication import Applied, Condition, ImageSink, ImageSource, Machine, Times
 
 SECOND_NS = 1_000_000_000
 MS_NS = 1_000_000
@@ -61,6 +61,8 @@ class SimClock:
 
 class Storage(Protocol):
     """What of a state machine outlives its process; the simulator plugs any machine in by it."""
+
+    condition: Condition
 
     def machine(self, on_call: Callable[[str], None]) -> Machine:
         """Return a machine that opens what is stored; `on_call` may raise at a named call."""

@@ -15,6 +15,7 @@ from tests.simulation.machine import ListMachine, ListStorage
 from tests.simulation.ports import MS_NS, SECOND_NS, SimClock, Watched
 
 from nokv_replication import (
+    Condition,
     Group,
     GroupConfig,
     HandshakeRefused,
@@ -59,6 +60,10 @@ class Script:
         self.reads: list[ReadOutcome] = []
         # Nodes whose time stands still: a virtual machine that is suspended now and then.
         self.frozen_ns: dict[int, int] = {}
+        self.formats: dict[int, int] = {}
+        """The machine format of a node's next process."""
+        self.verdicts: list[tuple[int, bool]] = []
+        """Each node that was outvoted, and whether an operator had ordered that."""
         self._epoch = 0
         for n in self.addresses:
             initialise(self.disks[n], config, self.identity(n), Random(n))
@@ -95,6 +100,11 @@ class Script:
             checker.stepped(node, self.groups[node])
             checker.entry_applied(node, *entry)  # type: ignore[arg-type]
 
+        def outvoted(_reason: str, is_ordered: bool) -> Condition:
+            self.verdicts.append((node, is_ordered))
+            self.storages[node].condition = Condition.DAMAGED
+            return Condition.DAMAGED
+
         outer = self
 
         class Port:
@@ -130,6 +140,9 @@ class Script:
             network=Port(),
             clock=self.clocks[node],
             rng=Random(node),
+            machine_format=self.formats.get(node, 0),
+            condition=self.storages[node].condition,
+            on_outvoted=outvoted,
         )
         self.groups[node], self.machines[node] = group, machine
         checker.started(node, group)

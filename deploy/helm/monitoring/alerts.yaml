@@ -116,6 +116,39 @@ groups:
           summary: "{{ $labels.job }} retains space, because a restored cluster uses its objects."
           runbook_url: docs/guides/operations/alerts.md#nokvcollectionheld
 
+      - alert: NoKVStateRepaired
+        expr: max by (job, instance, shard) (nokv_state_repaired_seconds{job=~".*nokv.*"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The state of {{ $labels.instance }} was damaged, and the other nodes have repaired it.
+          runbook_url: docs/guides/operations/alerts.md#nokvstaterepaired
+
+      # Damage that no repair follows: the second one in a day, or one without a quarantine.
+      - alert: NoKVStateDamaged
+        expr: >-
+          max by (job, instance, shard) (nokv_state_damaged_again{job=~".*nokv.*"}
+          + nokv_state_damaged{job=~".*nokv.*"} - nokv_state_quarantined{job=~".*nokv.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The state of {{ $labels.instance }} is damaged, and only an operator can repair it.
+          runbook_url: docs/guides/operations/alerts.md#nokvstatedamaged
+
+      - alert: NoKVStateTie
+        expr: max by (job, shard) (nokv_state_tie{job=~".*nokv.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The voters of {{ $labels.job }} have different states, and none has a majority.
+          runbook_url: docs/guides/operations/alerts.md#nokvstatetie
+
+      - alert: NoKVDeletionsWait
+        expr: max by (job, shard) (nokv_deletions_wait_seconds{job=~".*nokv.*"}) >= 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has deleted nothing for a day, because no second node confirms it."
+          runbook_url: docs/guides/operations/alerts.md#nokvdeletionswait
+
       - alert: NoKVBackupOld
         expr: >-
           time() - (max by (job) (nokv_backup_last_seconds{job=~".*nokv.*"})

@@ -245,6 +245,9 @@ async def _check_shards(
                 if found := users.get(finding.what):
                     paths = [await core.shards.path_of(shard.shard, path) for path in found]
                     report.findings[number] = finding._replace(paths=tuple(map(text_of, paths)))
+        except msgspec.DecodeError as error:
+            detail = f"a record does not decode, so the objects were not checked: {error}"
+            report.add("metadata", "records", detail, shard.shard)
         finally:
             listed.close()
         shutil.rmtree(place)

@@ -11,11 +11,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.admin.restore import Choices, Restored, check_allowed, restore
-from nokv.backup.continuous.catalog import LATEST, Stream, choose, is_stream, worked_in
+from nokv.admin.survivor import Survivor
+from nokv.backup.continuous.catalog import LATEST, Stream, choose, is_stream, streams_in, worked_in
 from nokv.backup.format import Head, naming_damage, read_head
-from nokv.backup.lost_clusters import unadopted
+from nokv.backup.lost_clusters import stated, unadopted
 from nokv.backup.manage import fetch, find, find_in_bucket
-from nokv.errors import BackupGone, ObjectStoreError, UsageError
+from nokv.errors import BackupGone, ObjectStoreError, UsageError, WrongCluster
 from nokv.objects.interface import ObjectStore
 from nokv.objects.s3.bucket_urls import without_bucket
 from nokv.objects.stores.open import Location, open_plain, open_store
@@ -81,6 +82,24 @@ async def _describe(store: ObjectStore, source: str, choices: Choices) -> Head |
     return stream
 
 
+async def _describe_for(
+    survivor: Survivor, store: ObjectStore, source: str, choices: Choices
+) -> Head | Stream:
+    """Describe a backup. If there is none, return the survivor's stream, which may be off."""
+    own, volume = survivor.cluster.cluster, survivor.cluster.volume
+    await check_volume(store, volume.volume)
+    if own in await stated(store, volume.volume):
+        message = f"{survivor.path} belongs to cluster {own}, which was declared gone"
+        raise WrongCluster(message, hint="use a node of the cluster that has adopted the volume")
+    try:
+        return await _describe(store, source, choices)
+    except BackupGone:
+        if source.rstrip("/") not in {LATEST, f"{LATEST}/{own}"}:
+            raise
+    off = Stream(cluster=own, number=0, is_on=False, epoch=0, volume=volume)
+    return (await streams_in(store, own)).get(own, off)
+
+
 async def _moved(volume: Volume, to: Location) -> Volume:
     """Return the record of a volume in another store."""
     if (volume.kind, location_of(volume)) == (to.kind, location_of(to)):
@@ -111,8 +130,11 @@ async def restore_named(
     identity: NodeFile | None = None,
     join_file: Path | None = None,
     held: bool = True,
+    survivor: Survivor | None = None,
 ) -> Restored:
-    """Fetch a backup, and `restore` it. Without `location`, a file names its own store."""
+    """Fetch a backup, and `restore` it. Without `location`, a file or survivor names the store."""
+    if location is None and survivor is not None:
+        location = survivor.cluster.volume
     if location is None and not source.startswith("file:"):
         hint = (
             "add --store s3://bucket/prefix or --store local:DIR, or write file:PATH for the name"
@@ -122,7 +144,11 @@ async def restore_named(
     store, fetched = open_store(location), Path(config.data_dir, FETCHED_FILE)
     is_new = not fetched.parent.exists()
     try:
-        head, notes = await _describe(store, source, choices), []
+        if survivor is None:
+            head = await _describe(store, source, choices)
+        else:
+            head = await _describe_for(survivor, store, source, choices)
+        notes = []
         if head.cluster in await unadopted(store, head.volume.volume):
             notes.append(
                 "this is a backup of a restored cluster that has not adopted the volume: if that"
@@ -144,6 +170,7 @@ async def restore_named(
             identity=identity,
             volume=await _moved(head.volume, location),
             choices=choices,
+            survivor=survivor,
         )
     finally:
         await store.close()

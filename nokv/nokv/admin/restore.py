@@ -32,6 +32,7 @@ from nokv.admin import init
 from nokv.admin.fsck import trees_of
 from nokv.admin.missing_objects import MISSING_MAX, Missing, fsck
 from nokv.admin.offline_state import in_session, placed_paths, reap, sources_in, with_paths
+from nokv.admin.survivor import Survivor
 from nokv.admin.verify import (
     complete_moment,
     describe_behind,
@@ -39,7 +40,7 @@ from nokv.admin.verify import (
     describe_end,
     exact_moment,
 )
-from nokv.backup.continuous.catalog import Stream, streams_in, worked_in
+from nokv.backup.continuous.catalog import LATEST, Stream, streams_in, worked_in
 from nokv.backup.continuous.marks import Mark, read_mark
 from nokv.backup.continuous.replay import Reached, Replay
 from nokv.backup.format import (
@@ -64,6 +65,7 @@ from nokv.errors import (
     ForeignVolume,
     ObjectStoreError,
     ObjectStoreUnavailable,
+    UsageError,
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
@@ -117,6 +119,10 @@ MADE: Final = "state.restored"
 """Temporary name of the state until it is complete."""
 SCRATCH: Final = "moments.scratch"
 """The folder in which earlier moments are tried."""
+MAY_BE_NEWER: Final = (
+    "if a node of the original has survived, its data directory may have later changes: to keep"
+    f" them, restore again with nokv backup restore {LATEST} --survivor DIR"
+)
 
 
 class Choices(NamedTuple):
@@ -221,6 +227,7 @@ async def restore(
     identity: NodeFile | None = None,
     volume: Volume | None = None,
     choices: Choices = Choices(),  # noqa: B008 - immutable
+    survivor: Survivor | None = None,
 ) -> Restored:
     """Create the data directory of `config` from a backup in a file, or a continuous one.
 
@@ -229,14 +236,20 @@ async def restore(
     backup by `name` or by its file. Without `identity`, the new cluster gets a random id and token.
     `volume` has the location of `store`, if that is not the one in the backup.
 
+    `survivor` continues a continuous backup. If its cluster has none, `source` is a stream that is
+    off, and `held` must be False.
+
     Raises:
         BackupDamaged: the backup is damaged; nothing was created.
         BackupGone: the backup's data is no longer retained.
         ForeignVolume, WrongCluster: the bucket belongs to another volume; or, without `held`, the
-            backup's cluster was declared gone.
-        DataDirectoryError: the directory is initialised, not writable or in use by another process.
+            backup's cluster was declared gone; or the survivor belongs to another cluster.
+        DataDirectoryError: the directory is initialised, not writable or in use by another process;
+            or the survivor is damaged.
     """
     data_dir = Path(config.data_dir)
+    if survivor is not None:
+        _check_survivor(survivor, source, data_dir, choices, held=held)
     about: Head | Stream
     if isinstance(source, Path):
         with source.open("rb") as stream:
@@ -255,7 +268,7 @@ async def restore(
         write_durably(data_dir / RESTORING_FILE, encoded)
         made, cluster = Restored(identity, 0, 0, (), silence_ns, had_tokens=False), identity.cluster
         if isinstance(about, Stream):
-            head, made, needs = await _replay(about, store, data_dir, made, choices)
+            head, made, needs = await _replay(about, store, data_dir, made, choices, survivor)
         else:
             head, needs = about, Mark()
             _receive(cast("Path", source), data_dir)
@@ -263,7 +276,9 @@ async def restore(
         held = held and isinstance(about, Head)
         await check_allowed(store, head, held=held)
         made = await _take_over(store, config, head, lineage, made)
-        if isinstance(about, Stream) and not made.is_complete:
+        if survivor is None and choices.until_ns == NEWEST:
+            made = replace(made, notes=(*made.notes, MAY_BE_NEWER))
+        if isinstance(about, Stream) and survivor is None and not made.is_complete:
             found = await complete_moment(store, about, data_dir / SCRATCH, made.until_ns)
             made = replace(made, complete_ns=found, notes=(*made.notes, describe_complete(found)))
         for image in reversed(head.images):  # the state of shard 0 marks the directory as used
@@ -284,6 +299,27 @@ async def restore(
     return made
 
 
+def _check_survivor(
+    survivor: Survivor, source: Path | Stream, data_dir: Path, choices: Choices, *, held: bool
+) -> None:
+    """Raise an error unless a survivor may continue this backup into this directory."""
+    own, old, new = survivor.cluster.cluster, survivor.path.resolve(), data_dir.resolve()
+    if isinstance(source, Path) or choices.until_ns != NEWEST:
+        message = "a survivor continues only the newest moment of the continuous backup"
+        raise UsageError(message, hint=f"restore {LATEST} without --until, or leave out --survivor")
+    if new.is_relative_to(old) or old.is_relative_to(new):
+        message = f"the new data directory {data_dir} overlaps the survivor {survivor.path}"
+        raise DataDirectoryError(message, hint="move the survivor's directory aside first")
+    if own != source.cluster:
+        message = f"{survivor.path} belongs to cluster {own}, but the backup to {source.cluster}"
+        hint = f"check the directory; to restore the survivor's cluster, name {LATEST}/{own}"
+        raise WrongCluster(message, hint=hint)
+    if held and not source.is_on:
+        message = f"cluster {own} has no continuous backup here, so nothing protects its objects"
+        hint = "check the store; only if all other nodes are permanently gone, add --unheld"
+        raise BackupGone(message, hint=hint)
+
+
 async def _add_versions(
     store: ObjectStore, head: Head, cluster: str, lineage: Iterable[tuple[str, str]], own: Mark
 ) -> None:
@@ -300,6 +336,7 @@ async def _replay(
     data_dir: Path,
     made: Restored,
     choices: Choices,
+    survivor: Survivor | None,
 ) -> tuple[Head, Restored, Mark]:
     """Create each shard's store from a continuous backup, and keep its cluster from collecting."""
 
@@ -315,18 +352,27 @@ async def _replay(
         message = f"the interrupted restore in {data_dir} was declared gone, as cluster {cluster}"
         raise DataDirectoryError(message, hint="begin again in an empty directory")
     until_ns = await exact_moment(store, stream, data_dir / SCRATCH, choices.until_ns)
-    replay = Replay(store, stream, path_of, accept_damage=choices.accept_damage, until_ns=until_ns)
+    replay = Replay(
+        store,
+        stream,
+        path_of,
+        accept_damage=choices.accept_damage,
+        until_ns=until_ns,
+        survivor=None if survivor is None else survivor.replicas,
+    )
     await replay.catch_up()  # the marks need the state's KMS key and ancestors
     ancestors = _open_first(data_dir, made.identity.cluster.volume, store, choices.kms_key)
     places = [one for _, one in ancestors]
     await mark(store, replay.head, cluster, places, held=False)
     now = (await streams_in(store, stream.cluster)).get(stream.cluster)
-    if now is None or now.number != stream.number:
+    if stream.is_on and (now is None or now.number != stream.number):
         await store.delete([mark_of(one, cluster) for one in (place(replay.head), *places)])
         raise BackupGone("the continuous backup was turned off during the restore")
     await replay.catch_up()
     reached = tuple(replay.reached.values())
     notes = [f"{text}; this restore does not need it" for text in replay.replaced]
+    if survivor is not None:
+        notes += [*survivor.notes, *replay.unused.values()]
     notes += describe_end(choices.until_ns, until_ns, replay.end_ns)
     lineage = [*(who for who, _ in ancestors), stream.cluster, cluster]
     notes += [

@@ -59,5 +59,5 @@ def outvoted(digests: dict[int, bytes]) -> dict[int, str]:
     if len(most) > 1:
         return dict.fromkeys(digests, "the nodes have different records, and none has a majority")
     right = ", ".join(str(node) for node in sorted(digests) if digests[node] in most)
-    reason = f"its records differ from those of nodes {right}: replace the node"
+    reason = f"its records differ from those of nodes {right}, which repair it: see nokv status"
     return {node: reason for node, digest in digests.items() if digest not in most}

@@ -10,7 +10,7 @@ import asyncio
 import copy
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Self
 
@@ -23,6 +23,7 @@ from nokv.client.cluster.connected import (
     merged,
 )
 from nokv.client.cluster.node_routing import Router, in_shard, parse_cluster, waiting_log
+from nokv.client.cluster.status import look_at
 from nokv.errors import (
     ChangeRefused,
     DeadlineExceeded,
@@ -79,6 +80,7 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
     TransferLeadership,
+    TrustState,
 )
 from nokv.wire.secret import CLUSTER_OF_SECRET
 from nokv.wire.sessionless import proposal, result_of
@@ -286,6 +288,25 @@ class Admin:
         return await self._insist(
             TransferLeadership(node), lambda status: _may_take_over(node, status)
         )
+
+    async def trust(self, node: int) -> None:
+        """End a tie or a quarantine: a voter leads, and the others take its state one by one.
+
+        What only their states have is lost. It returns before they are done.
+
+        Raises:
+            ChangeRefused: the node is no voter, its state cannot be read, or it is damaged while
+                a majority is intact.
+        """
+        seen = await look_at(self._router)
+        found = {one.status.node: one.status for one in seen if one.status is not None}
+        _check_trust(node, found)
+        connection = await self._router.connection(self._router.find_node(node))
+        while True:
+            with suppress(DeadlineExceeded):  # the scan of a large state goes on
+                await connection.call(TrustState(), timeout_s=self._timeout_s)
+                break
+        await self.transfer(node)
 
     async def _insist(self, change: RequestBody, may_help: Callable[[StatusReply], bool]) -> int:
         """Repeat a refused change for up to HAND_OVER_S, as long as time may help.
@@ -561,6 +582,22 @@ class Admin:
 
     async def _change(self, change: RequestBody) -> int:
         return expect(await self._router.call_leader(change, self._timeout_s), MemberChanged).node
+
+
+def _check_trust(node: int, found: Mapping[int, StatusReply]) -> None:
+    """Raise ChangeRefused unless a node's state may replace the others."""
+    if node not in found:
+        raise ChangeRefused(f"node {node} is no member, or does not answer", hint="see nokv status")
+    if any(one.health is None for one in found.values()):
+        raise ChangeRefused("a node runs an older build", hint="finish the upgrade first")
+    voters = {one.node for one in found[node].members if one.voter}
+    if voters and node not in voters:
+        raise ChangeRefused(f"node {node} is not a voter", hint="trust a voter")
+    healths = {n: one.health for n, one in found.items() if one.health and n in voters}
+    intact = sorted(n for n, one in healths.items() if not (one.damage or one.tie))
+    if node not in intact and len(intact) > len(voters) // 2:
+        message = f"the state of node {node} is damaged, and a majority of the voters is intact"
+        raise ChangeRefused(message, hint=f"trust one of them: nokv member trust {intact[0]}")
 
 
 def _may_take_over(node: int, status: StatusReply) -> bool:

@@ -2,8 +2,8 @@
 
 A family's digest is the sum, modulo 2**128, of XXH3-128 over `len(key) || key || value` of each
 record, with the length in 2 bytes, big-endian. The order of the records does not matter, so the sum
-can also be updated record by record (`record_digest`). It detects divergence and damage, but not
-deliberate manipulation.
+can also be updated record by record: each store keeps such a running digest (`total_of`). It
+detects divergence and damage, but not deliberate manipulation.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ DIGEST_BYTES = 16
 SCAN_END = b"\xff" * (KEY_BYTES_MAX + 1)
 """Greater than every key; the end of a scan over a whole family."""
 
-_MASK = (1 << 128) - 1
+TOTAL_MASK = (1 << 128) - 1
 
 
 class Scanner(Protocol):
@@ -43,12 +43,22 @@ def family_digest(records: Iterable[tuple[bytes, bytes]]) -> int:
     total = 0
     for key, value in records:
         total += xxh3_128_intdigest(len(key).to_bytes(2, "big") + key + value)
-    return total & _MASK
+    return total & TOTAL_MASK
 
 
 def digest(reader: Scanner) -> dict[Family, int]:
     """Return the digest of every replicated family. Scans all records."""
     return {family: family_digest(reader.scan(family, b"", SCAN_END)) for family in REPLICATED}
+
+
+def weight_of(family: Family) -> int:
+    """Return the factor of a family in the running digest. It is odd, so it hides no change."""
+    return 2 * family + 1
+
+
+def total_of(families: Mapping[Family, int]) -> int:
+    """Return the running digest of a store whose families have these digests."""
+    return sum(weight_of(family) * total for family, total in families.items()) & TOTAL_MASK
 
 
 def combine(families: Mapping[Family, int]) -> bytes:

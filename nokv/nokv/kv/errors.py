@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import errno
 
-from nokv.state.store.kv_interface import StoreDamaged, StoreFailed
+from nokv.state.store.kv_interface import RecordDamaged, StoreDamaged, StoreFailed
 
-__all__ = ["ImageDamaged", "ImageNewer", "StoreBusy", "StoreDamaged", "StoreFailed"]
+__all__ = [
+    "ImageDamaged",
+    "ImageNewer",
+    "RecordDamaged",
+    "StoreBusy",
+    "StoreDamaged",
+    "StoreFailed",
+]
 
 
 class StoreBusy(StoreFailed):

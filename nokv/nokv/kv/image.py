@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import shutil
 import struct
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, BinaryIO, Final
 
@@ -20,18 +20,20 @@ import lmdb
 import msgspec
 from xxhash import xxh3_128_intdigest
 
-from nokv.kv.digest import DIGEST_BYTES, combine
+from nokv.kv.digest import DIGEST_BYTES, SCAN_END, TOTAL_MASK, combine, total_of
 from nokv.kv.errors import ImageDamaged, ImageNewer, StoreFailed
 from nokv.kv.lmdb_store import (
     INCOMING_SUFFIX,
     LmdbReader,
-    family_name,
     make_environment,
     open_environment,
+    open_trees,
+    put_seal,
     rename,
     store_failed,
     sync_directory,
 )
+from nokv.kv.scan import CHANGED
 from nokv.progress import report_step
 from nokv.state.store import keys
 from nokv.state.store.families import REPLICATED, Family
@@ -60,7 +62,6 @@ _RECORDS_BYTES = PIECE_BYTES_MAX - 1024
 """Maximum size of the records in one piece. The rest is for the piece's own fields."""
 _ITEM_BYTES = 5
 """Maximum size of the MessagePack header of a byte string."""
-_MASK = (1 << 128) - 1
 _LENGTHS = tuple(size.to_bytes(2, "big") for size in range(KEY_BYTES_MAX + 1))
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -151,6 +152,11 @@ def _unframe(piece: bytes) -> Header | Records | Part | Trailer:
 # ---------------------------------------------------------------------- source
 
 
+def refuse_damage(reason: str) -> None:
+    """End an image of a damaged store."""
+    raise ImageDamaged(f"the state is damaged: {reason}")
+
+
 class _Shared:
     """A snapshot and the number of passes that read it."""
 
@@ -164,9 +170,15 @@ class LmdbImageSource:
 
     Takes ownership of the reader and closes it with the last pass. Keeps one piece and the largest
     value in memory. Raises StoreFailed.
+
+    If the records contradict the store's running digest, `on_damage` is called with the reason
+    before the trailer. It raises ImageDamaged by default, so that no such image is ever complete.
     """
 
-    def __init__(self, reader: LmdbReader | _Shared) -> None:
+    def __init__(
+        self, reader: LmdbReader | _Shared, on_damage: Callable[[str], None] = refuse_damage
+    ) -> None:
+        self._on_damage = on_damage
         self._shared = reader if isinstance(reader, _Shared) else _Shared(reader)
         self._shared.passes += 1
         self._closed = False
@@ -201,7 +213,7 @@ class LmdbImageSource:
     def again(self) -> LmdbImageSource:
         """Return a new pass over the same snapshot."""
         assert not self._closed
-        return LmdbImageSource(self._shared)
+        return LmdbImageSource(self._shared, self._on_damage)
 
     def close(self) -> None:
         """End this pass; the last one also closes the snapshot. May be called repeatedly."""
@@ -224,15 +236,17 @@ class LmdbImageSource:
                 total += share
                 yield piece
             if records:
-                sums[family] = total & _MASK
+                sums[family] = total & TOTAL_MASK
                 found.append((family, records, sums[family].to_bytes(DIGEST_BYTES, "big")))
+        if self._shared.reader.seal().contradicts(total_of(sums)):
+            self._on_damage(CHANGED)
         yield _frame(Trailer(found, combine(sums)))
 
     def _family_pieces(self, family: Family) -> Iterator[tuple[int, int, bytes]]:
         """Yield (number of completed records, their contribution to the digest, piece)."""
         items: list[bytes] = []
         total = size = 0
-        for key, value in self._shared.reader.scan(family, b"", _SCAN_END):
+        for key, value in self._shared.reader.scan(family, b"", SCAN_END):
             size += len(key) + len(value) + 2 * _ITEM_BYTES
             if size > _RECORDS_BYTES:
                 if items:
@@ -248,9 +262,6 @@ class LmdbImageSource:
             total += xxh3_128_intdigest(_LENGTHS[len(key)] + key + value)
         if items:
             yield len(items) // 2, total, _frame(Records(family, items))
-
-
-_SCAN_END = b"\xff" * (KEY_BYTES_MAX + 1)
 
 
 def _parts(family: Family, key: bytes, value: bytes) -> Iterator[tuple[int, int, bytes]]:
@@ -353,7 +364,7 @@ class ImageChecker:
             last = key
             total += xxh3_128_intdigest(_LENGTHS[len(key)] + key + value)
         self._last_key = last
-        self._sums[family] = total & _MASK
+        self._sums[family] = total & TOTAL_MASK
         self._counts[family] = self._counts.get(family, 0) + len(names)
         report_step(f"reading records: {sum(self._counts.values()):,}")
         records = list(zip(names, values, strict=True))
@@ -392,6 +403,11 @@ class ImageChecker:
         if found != (header.index, header.term, header.version, header.state_format):
             raise ImageDamaged("its header and records have different positions")
 
+    @property
+    def total(self) -> int:
+        """The running digest of the records so far."""
+        return total_of(self._sums)
+
     def finish(self) -> ImageInfo:
         """Return the verified contents. Raises ImageDamaged if the trailer is missing."""
         if self.info is None:
@@ -419,7 +435,7 @@ class LmdbImageSink:
         try:
             make_environment(path)
             self._env = open_environment(path, readonly=False)
-            self._dbs = {f: self._env.open_db(family_name(f), create=False) for f in Family}
+            self._trees = open_trees(self._env)
             self._txn: lmdb.Transaction[Any] | None = self._env.begin(write=True)
         except (OSError, lmdb.Error) as error:
             store_failed(f"create {path}", error, path)
@@ -432,7 +448,8 @@ class LmdbImageSink:
         family, records = found
         assert self._txn is not None
         try:
-            _, added = self._txn.cursor(self._dbs[family]).putmulti(records, append=True)
+            cursor = self._txn.cursor(self._trees.families[family])
+            _, added = cursor.putmulti(records, append=True)
             assert added == len(records), "LMDB refused records in order"
             self._bytes += len(piece)
             if self._bytes >= TRANSACTION_BYTES:
@@ -447,6 +464,7 @@ class LmdbImageSink:
         info = self.checker.finish()
         assert self._txn is not None
         try:
+            put_seal(self._txn, self._trees, self.checker.total, is_known=True)
             self._txn.commit()
             self._txn = None
             self._env.close()

@@ -8,12 +8,16 @@ import os
 import shutil
 import struct
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Self
 
 import lmdb
 
+from nokv.kv import seal
+from nokv.kv.digest import DIGEST_BYTES, TOTAL_MASK, family_digest, weight_of
 from nokv.kv.errors import StoreBusy, StoreDamaged, StoreFailed
+from nokv.kv.seal import Seal
 from nokv.kv.truncated import missing_page
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KEY_BYTES_MAX
@@ -29,12 +33,24 @@ DIRTY_BYTES_MAX = 96 << 20
 write transaction, which LMDB does not release. A lower limit causes more commits (DESIGN.md)."""
 
 FORMAT = 1
-"""Layout of the environment: one named B-tree for each family, and one for the store's own rows."""
+"""Layout of the environment: one named B-tree for each family, and one for the store's own rows.
+
+A number that differs in one bit counts as damage, so later layouts must use even numbers."""
 
 FULL_BYTES = 16 << 20
 """If less space than this is left, a failed write is attributed to the full disk."""
 
-_DAMAGE = (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError)
+_DAMAGE = (
+    lmdb.InvalidError,
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.NotFoundError,
+    lmdb.IncompatibleError,
+    lmdb.VersionMismatchError,
+    lmdb.CursorFullError,
+    lmdb.PageFullError,
+    lmdb.BadTxnError,  # LMDB reports a bad root page only at the next call
+)
 """LMDB's errors for a damaged file."""
 
 _ENGINE = 0
@@ -48,6 +64,12 @@ INCOMING_SUFFIX = ".image"
 
 _OLD_SUFFIX = ".old"
 """Suffix of the previous store during `LmdbKV.replace`. It is removed when the store opens."""
+
+DAMAGED_SUFFIX = ".damaged"
+"""Suffix of the last damaged store that was replaced. It remains for inspection."""
+
+_EMPTY_SUFFIX = ".empty"
+"""Suffix of the store that stands in for one which cannot be opened."""
 
 _DATA_FILE = "data.mdb"
 _REFUSED = "the store failed or was closed; only a new process may open it again"
@@ -167,6 +189,26 @@ def family_name(family: Family) -> bytes:
     return b"%03d" % family
 
 
+class Trees(NamedTuple):
+    """The B-trees of a store."""
+
+    families: dict[Family, Any]
+    store: Any
+    """Has the store's own rows, which are not replicated."""
+
+
+def open_trees(env: lmdb.Environment) -> Trees:
+    """Open the B-trees of a store. Raises lmdb.Error."""
+    families = {family: env.open_db(family_name(family), create=False) for family in Family}
+    return Trees(families, env.open_db(_STORE_DB, create=False))
+
+
+def put_seal(txn: lmdb.Transaction[Any], trees: Trees, total: int, *, is_known: bool) -> None:
+    """Record the running digest, right before a commit. Raises lmdb.Error."""
+    head = seal.head_of(partial(txn.get, db=trees.families[Family.META]))
+    txn.put(seal.ROW, seal.encode(Seal(total, is_known, head), txn.id()), db=trees.store)
+
+
 def _scan(
     cursor: lmdb.Cursor[Any], start: bytes, end: bytes, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
@@ -194,13 +236,11 @@ class LmdbReader:
     """
 
     def __init__(
-        self, env: lmdb.Environment, dbs: dict[Family, Any] | None = None, *, owns_env: bool = False
+        self, env: lmdb.Environment, trees: Trees | None = None, *, owns_env: bool = False
     ) -> None:
         self._env, self._owns_env = env, owns_env
         try:
-            if dbs is None:
-                dbs = {f: env.open_db(family_name(f), create=False) for f in Family}
-            self._dbs = dbs
+            self._dbs, self._store_db = trees or open_trees(env)
             self._txn = env.begin()
         except lmdb.Error as error:
             if owns_env:
@@ -223,6 +263,13 @@ class LmdbReader:
             yield from _scan(self._txn.cursor(self._dbs[family]), start, end, reverse=reverse)
         except lmdb.Error as error:
             store_failed("scan", error)
+
+    def seal(self) -> Seal:
+        """Return what the snapshot's commit has recorded about its rows."""
+        try:
+            return seal.decode(self._txn.get(seal.ROW, db=self._store_db), self._txn.id())
+        except lmdb.Error as error:
+            store_failed("read", error)
 
     def used_bytes(self) -> int:
         """Return the size of the pages that contain records."""
@@ -275,9 +322,11 @@ class LmdbKV:
     After a failure, every method raises StoreFailed and the process must exit. Use it from one
     thread only, and close it there: if the garbage collector frees an open store in another thread,
     LMDB unmaps a locked mutex, and the first thread crashes when it next unlocks one.
+
+    With `is_lost`, the store is not touched, and an empty one stands in for it until `replace`.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_lost: bool = False) -> None:
         self._path = path
         self._failed = False
         self._writes = 0
@@ -292,14 +341,14 @@ class LmdbKV:
             # The previous process may have died between a rename and its sync.
             sync_directory(path.parent)
             _clean(path)
-            if not path.exists():
-                _create(path)
+            opened = _beside(path, _EMPTY_SUFFIX) if is_lost else path
+            if not opened.exists():
+                _create(opened)
         except OSError as error:
             store_failed(f"open {path}", error)
-        self._open()
+        self._open(opened)
 
-    def _open(self) -> None:
-        path = self._path
+    def _open(self, path: Path) -> None:
         try:
             _check_exists(path)
             self._lock_fd = _lock(path)
@@ -316,8 +365,11 @@ class LmdbKV:
             check_length(self._env, path)
             self._env.reader_check()
             self._check_format()
-            self._dbs = {f: self._env.open_db(family_name(f), create=False) for f in Family}
+            self._trees = open_trees(self._env)
+            self._dbs = self._trees.families
             self._begin()
+            row = self._txn.get(seal.ROW, db=self._trees.store)
+            self._total, self._is_known, self._head = seal.decode(row, self._txn.id() - 1)
         except (lmdb.Error, OSError) as error:
             self.close()
             store_failed(f"open {path}", error, path)
@@ -330,15 +382,16 @@ class LmdbKV:
         self._cursors = {f: self._txn.cursor(db) for f, db in self._dbs.items()}
         self._records = dict.fromkeys(Family, 0)
         self._large_bytes = 0
+        self._is_sealed = True
+        """Whether nothing has changed since the last commit."""
 
     def _check_format(self) -> None:
         try:
-            self._store_db = self._env.open_db(_STORE_DB, create=False)
-            with self._env.begin(db=self._store_db) as txn:
+            with self._env.begin(db=self._env.open_db(_STORE_DB, create=False)) as txn:
                 found = txn.get(_FORMAT_ROW, b"")
         except lmdb.NotFoundError:
             found = b""
-        if not found:
+        if len(found) != _U64.size or (int.from_bytes(found) ^ FORMAT).bit_count() == 1:
             raise StoreDamaged(f"{self._path}: store format unknown")
         if found != _U64.pack(FORMAT):
             raise StoreFailed(
@@ -390,15 +443,31 @@ class LmdbKV:
                 if len(value) > _LARGE_BYTES:
                     self._large_bytes += len(value)
         self._records[family] += len(puts) + len(deletes)
+        self._is_sealed = False
+        cursor = self._cursors[family]
         try:
-            if puts:
-                self._cursors[family].putmulti(puts)
-            if deletes:
-                cursor = self._cursors[family]
-                for _ in filter(cursor.set_key, deletes):  # set_key checks the current page first
-                    cursor.delete()
+            replaced = cursor.getmulti([key for key, _ in puts])
+            cursor.putmulti(puts)
+            for key in filter(cursor.set_key, deletes):  # set_key checks the current page first
+                replaced.append((key, cursor.value()))
+                cursor.delete()
         except lmdb.Error as error:
             self._fail("write", error)
+        self._total += weight_of(family) * (family_digest(puts) - family_digest(replaced))
+
+    @property
+    def digest(self) -> bytes:
+        """The running digest of all writes; empty until a scan has found that of an old store."""
+        return (self._total & TOTAL_MASK).to_bytes(DIGEST_BYTES) if self._is_known else b""
+
+    def correct_digest(self, correction: int) -> None:
+        """Add what a scan has found to the running digest. The next commit stores it."""
+        self._total, self._is_known, self._is_sealed = self._total + correction, True, False
+
+    def check_head(self) -> None:
+        """Raise StoreDamaged if the rows of `seal.head_of` have changed. Call it first."""
+        if self._head not in (None, seal.head_of(partial(self.get, Family.META))):
+            raise StoreDamaged("the stored position, counters or volume have changed")
 
     def commit(self) -> None:
         """Make all writes durable atomically. After a failure the process must exit."""
@@ -406,6 +475,8 @@ class LmdbKV:
             raise StoreFailed(_REFUSED)
         self._writes += 1
         try:
+            if not self._is_sealed:
+                put_seal(self._txn, self._trees, self._total & TOTAL_MASK, is_known=self._is_known)
             self._txn.commit()
             self._begin()
         except lmdb.Error as error:
@@ -450,7 +521,7 @@ class LmdbKV:
         """Return a snapshot of the last commit for this process."""
         if self._failed:
             raise StoreFailed(_REFUSED)
-        return LmdbReader(self._env, self._dbs)
+        return LmdbReader(self._env, self._trees)
 
     def reader_check(self) -> int:
         """Release the slots of readers whose process died, and return their number."""
@@ -462,20 +533,20 @@ class LmdbKV:
     @property
     def incoming(self) -> Path:
         """Directory for the next incoming image of this store."""
-        return self._path.with_name(self._path.name + INCOMING_SUFFIX)
+        return _beside(self._path, INCOMING_SUFFIX)
 
-    def replace(self, made: Path) -> None:
+    def replace(self, made: Path, *, keep: bool = False) -> None:
         """Replace this store by the one in `made`, a complete and closed store beside it.
 
         The change is durable when this returns. After a crash, either the old or the new store is
         there. Uncommitted writes are lost, and readers of this process must be closed before. Other
-        processes keep their open snapshots of the old store.
+        processes keep their open snapshots of the old store. With `keep`, that gets DAMAGED_SUFFIX.
         """
         if self._failed:
             raise StoreFailed(_REFUSED)
         self._writes += 1
         self._failed = True  # until the new store is open
-        old = _old(self._path)
+        old, kept = _beside(self._path, _OLD_SUFFIX), _beside(self._path, DAMAGED_SUFFIX)
         try:
             self._env.close()
             # rename(2) cannot replace a non-empty directory. `_clean` restores the old one after a
@@ -486,12 +557,15 @@ class LmdbKV:
             sync_directory(self._path.parent)
             os.close(self._lock_fd)
             self._lock_fd = -1
-            remove_tree(old)
+            if keep:
+                shutil.rmtree(kept, ignore_errors=True)
+                rename(old, kept)
+            _clean(self._path)
         except (OSError, lmdb.Error) as error:
             store_failed(f"replace {self._path}", error)
         self._failed = False
         try:
-            self._open()
+            self._open(self._path)
         except BaseException:
             self._failed = True
             raise
@@ -510,18 +584,18 @@ def _tree_bytes(stat: Any) -> int:  # noqa: ANN401 - a typed dictionary that onl
     return pages * int(stat["psize"])
 
 
-def _old(path: Path) -> Path:
-    return path.with_name(path.name + _OLD_SUFFIX)
+def _beside(path: Path, suffix: str) -> Path:
+    return path.with_name(path.name + suffix)
 
 
 def _clean(path: Path) -> None:
     """Finish or undo an interrupted replacement, and remove an incomplete image."""
-    old, incoming = _old(path), path.with_name(path.name + INCOMING_SUFFIX)
+    old = _beside(path, _OLD_SUFFIX)
     try:
         if old.exists() and not path.exists():
             rename(old, path)
             sync_directory(path.parent)
-        for leftover in (old, incoming):
+        for leftover in (old, _beside(path, INCOMING_SUFFIX), _beside(path, _EMPTY_SUFFIX)):
             if leftover.exists():
                 remove_tree(leftover)
     except OSError as error:
@@ -544,7 +618,7 @@ def _create(path: Path) -> None:
     LMDB does not sync the first pages of a new file, so a power failure could leave an invalid one.
     The store is therefore created under another name, synced and renamed.
     """
-    made = path.with_name(path.name + ".new")
+    made = _beside(path, ".new")
     try:
         make_environment(made)
         rename(made, path)
@@ -561,11 +635,11 @@ def make_environment(path: Path) -> None:
     shutil.rmtree(path, ignore_errors=True)
     path.mkdir(mode=0o700)
     with open_environment(path, readonly=False) as env, env.begin(write=True) as txn:
-        for family in Family:
-            env.open_db(family_name(family), txn=txn)
+        families = {family: env.open_db(family_name(family), txn=txn) for family in Family}
         store = env.open_db(_STORE_DB, txn=txn)
         txn.put(_FORMAT_ROW, _U64.pack(FORMAT), db=store)
         txn.put(_OPENS_ROW, _U64.pack(0), db=store)
+        put_seal(txn, Trees(families, store), 0, is_known=True)
     sync_directory(path)
 
 

@@ -42,6 +42,8 @@ class CheckpointDigested(Strict, frozen=True, tag=4):
     families: dict[str, bytes]
     """A digest of 16 bytes, big-endian, for each replicated family."""
     digest: bytes
+    damage: str = ""
+    """Set if the records contradict the running digest of the store."""
 
 
 class CheckpointMissed(Strict, frozen=True, tag=5):

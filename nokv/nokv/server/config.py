@@ -126,6 +126,16 @@ class DiskConfig(_Section, frozen=True, kw_only=True):
     `log.segment_bytes`."""
 
 
+class DamageConfig(_Section, frozen=True, kw_only=True):
+    """How a node finds damage to its state, and what follows."""
+
+    scan_pause_ms: Annotated[int, msgspec.Meta(ge=0, le=31_536_000_000)] = 600_000
+    """Shortest pause between two scans of the state. 0: no scans, not even at the start."""
+    alerts_only: bool = False
+    """Only report damage and differences: this node is not quarantined, and keeps no client or
+    image waiting. For the case that the checks themselves are wrong."""
+
+
 class LoggingConfig(_Section, frozen=True, kw_only=True):
     """Logs on standard error."""
 
@@ -235,6 +245,7 @@ class NodeConfig(_Section, frozen=True, kw_only=True):
     timing: TimingConfig = TimingConfig()
     log: LogConfig = LogConfig()
     disk: DiskConfig = DiskConfig()
+    damage: DamageConfig = DamageConfig()
     images: ImagesConfig = ImagesConfig()
     logging: LoggingConfig = LoggingConfig()
     sessions: SessionsConfig = SessionsConfig()

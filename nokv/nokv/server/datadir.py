@@ -5,6 +5,7 @@ node.json       the node's identity, written last: without it the directory is n
 lock            locked with flock(2) by the running shard process, or by a restore
 shard-0/log     the replicated log
 shard-0/state   the LMDB environment
+shard-0/damage.json   the last damage to that state, if there was any
 shard-N/        another shard of the volume, with a `node.json` and `lock` of its own
 """
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from typing import Final
 
 import msgspec
 
 from nokv.parent_death import set_parent_death_signal
 from nokv.server.config import NodeConfig
+
+CRASHES: Final = frozenset((-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT, -signal.SIGFPE))
+"""Exit codes of a process that has crashed by itself. SIGKILL comes from outside."""
 
 
 class ProcessSpec(msgspec.Struct, frozen=True):
@@ -25,6 +29,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """For each shard that the process serves, its end of the channel between shard and worker."""
     shard: int = 0
     """The number of the shard that a shard process serves."""
+    is_lost: bool = False
+    """Whether a shard process must not open its state, which has ended the previous ones."""
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:

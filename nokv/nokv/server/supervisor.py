@@ -2,8 +2,9 @@
 
 There is one process for each shard of which the node is a member, and one worker for all. The
 signer starts when a client with a token first needs it. If shard 0's process ends, the node ends
-with its exit code, and the service manager decides about a restart. The others are restarted with
-increasing delays. All end with the supervisor, even if it is killed.
+with its exit code, and the service manager decides about a restart, unless a damaged state is the
+cause (`rescue.py`). The others are restarted with increasing delays. All end with the supervisor,
+even if it is killed.
 
 It has no event loop and few imports, so that an idle node uses little memory.
 """
@@ -29,6 +30,7 @@ from nokv.server import checkpoint_channel
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import further_shards
 from nokv.server.process import ProcessSpec
+from nokv.server.rescue import Rescue
 
 log = logging.getLogger("nokv.supervisor")
 
@@ -51,11 +53,18 @@ class _Kept:
         start: starts it.
         name: for the log.
         stays_down: whether it is not started again after it refused to start.
+        on_end: gets the exit code.
     """
 
     def __init__(
-        self, start: Callable[[], subprocess.Popen[bytes]], name: str, *, stays_down: bool
+        self,
+        start: Callable[[], subprocess.Popen[bytes]],
+        name: str,
+        *,
+        stays_down: bool,
+        on_end: Callable[[int], object] = lambda _: None,
     ) -> None:
+        self._on_end = on_end
         self._start = start
         self._name = name
         self._stays_down = stays_down
@@ -70,6 +79,7 @@ class _Kept:
         now_s = time.monotonic()
         process = self._process
         if process is not None and process.poll() is not None:
+            self._on_end(process.returncode)
             lived_s = now_s - self._started_s
             self._backoff_s = (
                 BACKOFF_MIN_S if lived_s >= STABLE_S else min(self._backoff_s * 2, BACKOFF_MAX_S)
@@ -111,6 +121,7 @@ class Supervisor:
         self._config = config
         self._channels = {0: checkpoint_channel.make_pair()}
         """For each shard, its own and the worker's end of the channel between them."""
+        self._rescues = {0: Rescue(config, 0)}
         self._shard: subprocess.Popen[bytes] | None = None
         self._worker: _Kept | None = None
         self._signer: _Kept | None = None
@@ -128,7 +139,10 @@ class Supervisor:
         self._match_shards()
         while True:
             code = self._shard.poll()
-            if code is not None:
+            if code is not None and self._rescues[0].may_restart(code):
+                log.warning("the state of shard 0 may be damaged, so its process starts again")
+                self._shard = self._start_shard(0)
+            elif code is not None:
                 if code < 0:  # otherwise it has logged the reason
                     log.error("signal %d ended the process of shard 0, so the node ends", -code)
                 self._end_others()
@@ -162,7 +176,7 @@ class Supervisor:
         return self._start("nokv.server.worker", ends)
 
     def _start(self, module: str, ends: dict[int, int], shard: int = 0) -> subprocess.Popen[bytes]:
-        spec = ProcessSpec(self._config, os.getpid(), ends, shard)
+        spec = ProcessSpec(self._config, os.getpid(), ends, shard, self._rescues[shard].is_lost)
         process = subprocess.Popen(
             [sys.executable, "-m", "nokv.server.launch", module],
             stdin=subprocess.PIPE,
@@ -186,9 +200,12 @@ class Supervisor:
         for shard in here:
             if shard not in self._further:
                 self._channels[shard] = checkpoint_channel.make_pair()
-                start = partial(self._start_shard, shard)
+                rescue = self._rescues[shard] = Rescue(self._config, shard)
                 self._further[shard] = _Kept(
-                    start, f"the process of shard {shard}", stays_down=True
+                    partial(self._start_shard, shard),
+                    f"the process of shard {shard}",
+                    stays_down=True,
+                    on_end=rescue.may_restart,
                 )
         if self._config.worker.enabled:
             if self._worker is not None:

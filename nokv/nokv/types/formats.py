@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25, 30)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 30
+STATE_FORMAT: Final = 32
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -263,6 +263,9 @@ COPIES_FORMAT: Final = 29
 
 HIDDEN_COMMAND_FORMAT: Final = 30
 """From this format on, a merge records no command line that the source's log hides from a token."""
+
+MAJORITY_FORMAT: Final = 32
+"""Builds with this format compare their states, and only a majority convicts one."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -6,7 +6,7 @@ from typing import Final
 
 from nokv.types.values import Lenient, Strict
 
-VERSION: Final = "0.5.0"
+VERSION: Final = "0.6.0.dev0"
 """As in pyproject.toml. Reading the package's metadata would slow down each command's start."""
 
 VERSION_MARK: Final = " nokv/"

@@ -144,6 +144,13 @@ class TransferLeadership(Strict, frozen=True, tag=11):
     """0 chooses the voter with the most complete log."""
 
 
+class TrustState(Strict, frozen=True, tag=251):
+    """Make this node take its rows as they are for the right state. Reply: Pong, after a scan.
+
+    When it leads, the other replicas take that state, unless a majority of them agrees on another.
+    """
+
+
 class OpenBackup(Strict, frozen=True, tag=12):
     """Return the properties of a backup's image, at the node that serves it. Reply: BackupOpened.
 
@@ -221,6 +228,8 @@ class ReportGc(Strict, frozen=True, tag=18):
     gone: str | None = None
     """The reason why another cluster owns the volume, after this one was declared gone; empty if it
     does not. None if the worker does not know yet."""
+    waiting_s: int = 0
+    """For how long it has found no peer to confirm a deletion."""
 
 
 class ReportStore(Strict, frozen=True, tag=20):
@@ -371,6 +380,7 @@ RequestBody = (
     | PromoteMember
     | RemoveMember
     | TransferLeadership
+    | TrustState
     | OpenBackup
     | ReadBackup
     | CloseBackup
@@ -424,7 +434,7 @@ class HelloReply(Lenient, frozen=True, tag=1):
     """The leader's RPC address; empty if unknown."""
     nodes: tuple[NodeAddress, ...]
     volume: VolumeReply | None
-    """None until the node has applied the first command."""
+    """None until the node has applied the first command, and while it is quarantined."""
     format: int = 1
     """The state format in force. It never decreases."""
     sharded: bool = False
@@ -510,6 +520,27 @@ class Member(Lenient, frozen=True):
     """The address that the answering node uses instead, from its settings; empty: none."""
 
 
+class StateHealth(Lenient, frozen=True):
+    """What a node knows about its copy of the state. Times are in ns since 1970."""
+
+    scanned_ns: int = 0
+    """When it last read and checked all records; 0 if it has not since its start."""
+    damage: str = ""
+    """What is wrong with it, or empty."""
+    is_distrusted: bool = False
+    """Whether the damage has consequences. With `damage.alerts_only` it has none."""
+    is_quarantined: bool = False
+    """Whether the node applies and serves nothing. It still votes."""
+    is_repeated: bool = False
+    """Whether the damage is the second one in a day, which only an operator has repaired."""
+    repaired_ns: int = 0
+    """When an image replaced a damaged state, if that was in the last day."""
+    tie: str = ""
+    """'records' or 'results' if the voters differ in these, and none has a majority."""
+    deletions_wait_s: int = 0
+    """For how long the leader has found no other voter to confirm a deletion."""
+
+
 class StatusReply(Lenient, frozen=True, tag=5):
     """The status of a node."""
 
@@ -570,6 +601,8 @@ class StatusReply(Lenient, frozen=True, tag=5):
     """The largest number whose addition to this group is committed; 0 from released nodes."""
     is_removed: bool = False
     """Whether the node knows that it has left this group; False from released nodes."""
+    health: StateHealth | None = None
+    """None from released nodes."""
 
 
 class Pong(Lenient, frozen=True, tag=6):

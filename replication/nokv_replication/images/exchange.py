@@ -30,7 +30,9 @@ from nokv_replication.images.messages import (
 from nokv_replication.images.outgoing import ImageSender
 from nokv_replication.ports import Clock, Machine, Network
 from nokv_replication.raft._pysyncobj import Core
+from nokv_replication.raft.agreement import Agreement
 from nokv_replication.raft.apply import Applier
+from nokv_replication.raft.quarantine import Quarantine
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.storage.log import Log
 from nokv_replication.types import Applied, Counters, GroupConfig, ImageStatus
@@ -63,6 +65,8 @@ class Images:
         machine: Machine,
         applier: Applier,
         receiver: Receiver,
+        quarantine: Quarantine,
+        agreement: Agreement,
         network: Network,
         clock: Clock,
         config: GroupConfig,
@@ -82,6 +86,7 @@ class Images:
             core,
             log,
             applier,
+            agreement,
             machine,
             config,
             counters,
@@ -96,6 +101,7 @@ class Images:
             machine,
             applier,
             receiver,
+            quarantine,
             config,
             counters,
             self._send_incoming,

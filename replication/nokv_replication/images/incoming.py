@@ -1,4 +1,4 @@
-"""The receiving side of state images, on a replica that lags.
+"""The receiving side of state images, on a replica that lags or is damaged.
 
 It receives one image at a time, beside the current state. Each piece is checked on arrival, and the
 whole image at its end. Right before the installation the receiver checks again that it needs the
@@ -28,6 +28,7 @@ from nokv_replication.images.messages import (
 from nokv_replication.ports import ImageSink, Machine
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.raft.apply import Applier
+from nokv_replication.raft.quarantine import Quarantine
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.storage.log import Log
 from nokv_replication.types import Applied, Counters, GroupConfig, ImageStatus
@@ -59,6 +60,7 @@ class ImageReceiver:
     _machine: Machine
     _applier: Applier
     _receiver: Receiver
+    _quarantine: Quarantine
     _config: GroupConfig
     _counters: Counters
     _send: SendImage
@@ -141,9 +143,12 @@ class ImageReceiver:
 
     def _is_covered(self, applied: Applied) -> bool:
         """Return whether state and log of this node hold everything up to that position."""
-        core, log, index = self._core, self._log, applied.index
-        if index <= core.commit_index():
-            return True
+        if self._quarantine.wants_image:
+            return applied.index < self._applier.applied.index
+        return applied.index <= self._core.commit_index() or self._is_in_log(applied)
+
+    def _is_in_log(self, applied: Applied) -> bool:
+        log, index = self._log, applied.index
         return index <= log.last_index and log.term_at(index) == applied.term
 
     def _on_chunk(self, incoming: Incoming, chunk: ImageChunk) -> None:
@@ -221,11 +226,15 @@ class ImageReceiver:
         # Install the state before resetting the log. After a crash in between, the log ends before
         # the state or disagrees with it. `check_start` then resets the log, because the announced
         # position is that of the state.
-        self._log.announce_install(incoming.applied.index, incoming.applied.term)
+        # A log that has the position remains, because its later entries may be acknowledged.
+        keeps_log = self._is_in_log(incoming.applied)
+        if not keeps_log:
+            self._log.announce_install(incoming.applied.index, incoming.applied.term)
         applied = self._machine.install(incoming.sink)
         assert (applied.index, applied.term) == (incoming.applied.index, incoming.applied.term)
-        self._log.reset(applied.index, applied.term)
-        self._core.start_at(applied.index)
+        if not keeps_log:
+            self._log.reset(applied.index, applied.term)
+        self._core.start_at(max(applied.index, self._core.commit_index()))
         self._applier.installed(applied)
         self._receiver.too_far_base = None
         self._incoming = None

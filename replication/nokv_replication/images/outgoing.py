@@ -1,7 +1,8 @@
 """The sending side of state images, on the leader.
 
-A receiver that needs entries which the log has dropped is offered the state as of the last durable
-commit. The leader holds one such state, for two receivers at most, and limits its rate and each
+A receiver that is damaged, or needs entries which the log has dropped, is offered the state as of
+the last durable commit, once the voters agree on it.
+The leader holds one such state, for two receivers at most, and limits its rate and each
 receiver's window. It keeps the log after that position until the receiver has caught up, unless
 that needs too much space. After a lost connection a transfer resumes from the window, which is kept
 in memory. After any other failure it starts again.
@@ -16,6 +17,7 @@ from random import Random
 import crc32c
 import msgspec
 
+from nokv_replication.errors import ImageDamaged
 from nokv_replication.images.messages import (
     ImageAccept,
     ImageAck,
@@ -30,6 +32,7 @@ from nokv_replication.images.messages import (
 )
 from nokv_replication.ports import IMAGE_PIECE_MAX_BYTES, ImageSource, Machine
 from nokv_replication.raft._pysyncobj import Core
+from nokv_replication.raft.agreement import Agreement
 from nokv_replication.raft.apply import Applier
 from nokv_replication.storage.log import Log
 from nokv_replication.types import Applied, Counters, GroupConfig, ImageStatus
@@ -105,6 +108,7 @@ class ImageSender:
     _core: Core
     _log: Log
     _applier: Applier
+    _agreement: Agreement
     _machine: Machine
     _config: GroupConfig
     _counters: Counters
@@ -124,7 +128,7 @@ class ImageSender:
     # ------------------------------------------------------------------ from the group
 
     def need(self, peer: int, now_ns: int) -> None:
-        """Start a transfer to a peer that needs entries which this log has dropped."""
+        """Start a transfer to a peer that needs an image."""
         transfer = self._transfers.get(peer)
         if transfer is None:
             self._transfers[peer] = Transfer(peer, retry_ns=now_ns, progress_ns=now_ns)
@@ -336,7 +340,10 @@ class ImageSender:
             self._close(transfer.peer)
             self.disconnected(transfer.peer, now_ns)
         elif stage == Stage.SENDING:
-            self._pump(transfer, now_ns)
+            try:
+                self._pump(transfer, now_ns)
+            except ImageDamaged as error:
+                self._fail(transfer, str(error))
 
     def _patience_ns(self, transfer: Transfer) -> int:
         """Return how long a receiver may take to answer at this stage.
@@ -350,13 +357,13 @@ class ImageSender:
         return config.image_timeout_ns if transfer.stage == Stage.OFFERED else config.image_hold_ns
 
     def _dial(self, transfer: Transfer, now_ns: int) -> None:
-        if transfer.held is None:
-            held = self._hold()
-            if held is None:
-                transfer.retry_ns = now_ns + self._config.heartbeat_ns
-                return
+        if transfer.held is None and (held := self._hold()) is not None:
             held.receivers += 1
             transfer.held = held
+        held = transfer.held
+        if held is None or not self._agreement.may_copy(held.applied.index, transfer.peer):
+            transfer.retry_ns = now_ns + self._config.heartbeat_ns
+            return
         transfer.stage, transfer.progress_ns = Stage.DIALING, now_ns
         self._open(transfer.peer)
 

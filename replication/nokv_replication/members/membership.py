@@ -85,13 +85,15 @@ class Membership:
             raise StartRefused(message)
         self._incarnations = mine
 
-    def open(self, log: Log, applied: Applied) -> None:
+    def open(self, log: Log, applied: Applied, *, is_lost: bool = False) -> None:
         """Determine the configuration in force from machine and log, at a start or after an image.
 
         Raises:
             LogDamaged: an entry is not readable.
         """
-        initial = b"" if self._identity.joining else log.members
+        # A lost state has a position without members. Then only the log can show them.
+        is_unknown = self._identity.joining or (is_lost and applied.index)
+        initial = b"" if is_unknown else log.members
         self._configurations.begin(applied.config or initial, applied.index, log)
         self.record_group(log)
 

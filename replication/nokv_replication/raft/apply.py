@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from nokv_replication.errors import Diverged, Fatal, OutcomeUnknown, ReplicationError
+from nokv_replication.errors import Fatal, OutcomeUnknown, ReplicationError
 from nokv_replication.frames import EntryKind, decode_entry, way_past
 from nokv_replication.ports import Clock, Machine
+from nokv_replication.raft.fingerprints import Fingerprints
 from nokv_replication.raft.histogram import Histogram
 from nokv_replication.storage.log import Log
 from nokv_replication.storage.skipped_entries import Skips
@@ -26,7 +27,6 @@ from nokv_replication.types import (
     Times,
 )
 
-_HISTORY = 4096
 _PAYLOADS_PER_LOOK = 16
 """The clock is read once per this many payloads."""
 
@@ -49,6 +49,8 @@ class Applier:
     _clock: Clock
     _counters: Counters
     skips: Skips
+    _is_lost: bool = False
+    """Whether the machine is not the one that belongs to the log. Then nothing is applied."""
 
     def __post_init__(self) -> None:
         self.latency = Histogram()
@@ -59,7 +61,10 @@ class Applier:
         """Time spent on applying entries."""
         self.applied: Applied = self._machine.open()
         """Position after the last entry that was applied completely."""
-        self.skips.opened(self.applied)
+        if self._is_lost:
+            self.applied = Applied(self._log.base_index, self._log.base_term)
+        else:
+            self.skips.opened(self.applied)
         self.durable_index = self.applied.index
         """Applied index of the machine's last commit; never above `applied.index`."""
         self._stepper: Iterator[bytes] | None = None
@@ -75,10 +80,7 @@ class Applier:
         self.waiting = 0
         """Proposals in the log whose callbacks were not called yet."""
         self._results: list[tuple[ProposeDone, Outcome]] = []
-        # Ring buffer: (index, running hash after it) at index % _HISTORY, since this process
-        # started.
-        self._fingerprints: list[tuple[int, bytes]] = [(-1, b"")] * _HISTORY
-        self._note_fingerprint()
+        self.forget_fingerprints()
 
     # ------------------------------------------------------------------ results
 
@@ -138,7 +140,7 @@ class Applier:
             except Exception as error:
                 index = self._next.index
                 error.add_note(
-                    f"applying entry {index} failed; if it fails again: {way_past(index)}"
+                    f"applying entry {index} failed; if it fails on every node: {way_past(index)}"
                 )
                 raise
             if not ended:
@@ -279,40 +281,24 @@ class Applier:
         """
         assert self._stepper is None
         self.abandon(OutcomeUnknown("a state image replaced the entries before it"))
-        assert applied.index > self.applied.index, "an image never goes back"
+        assert applied.index >= self.applied.index, "an image never goes back"
         self.applied = self._next = applied
         self.durable_index = applied.index
         self._uncommitted_bytes = 0
         self.skips.opened(applied)
+        self.forget_fingerprints()
+
+    # ------------------------------------------------------------------ fingerprints
+
+    def forget_fingerprints(self) -> None:
+        """Remember only the present fingerprint; call between entries only."""
+        self.fingerprints = Fingerprints()
         self._note_fingerprint()
 
-    # ------------------------------------------------------------------ divergence
-
     def _note_fingerprint(self) -> None:
-        index = self.applied.index
-        self._fingerprints[index % _HISTORY] = (index, self._machine.fingerprint())
+        self._fingerprint = self._machine.fingerprint() + self._machine.digest()
+        self.fingerprints.note(self.applied.index, self._fingerprint)
 
     def fingerprint(self) -> bytes:
-        """Return the machine's running hash at `applied.index`."""
-        return self._fingerprints[self.applied.index % _HISTORY][1]
-
-    def fingerprint_at(self, index: int) -> bytes | None:
-        """Return the running hash after the entry at `index`, or None if it is not remembered."""
-        noted, fingerprint = self._fingerprints[index % _HISTORY]
-        return fingerprint if noted == index else None
-
-    def check_fingerprint(self, index: int, theirs: bytes) -> None:
-        """Compare this node's running hash with the leader's.
-
-        Raises:
-            Diverged: this node's results differ from the leader's.
-        """
-        mine = self.fingerprint_at(index)
-        if mine is not None and mine != theirs:
-            message = (
-                f"results up to entry {index} differ from the leader's ({mine.hex()} here,"
-                f" {theirs.hex()} there): this replica has diverged and stops. Keep its data for"
-                " inspection; the other nodes continue while they are a majority"
-                " (nokv member --help)"
-            )
-            raise Diverged(message)
+        """Return the fingerprint at `applied.index`."""
+        return self._fingerprint

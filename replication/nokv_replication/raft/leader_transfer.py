@@ -53,24 +53,28 @@ class Transfer:
         chosen = self._most_caught_up(now_ns) if target is None else self._peers.all.get(target)
         if chosen is None or not self._may_lead(chosen, now_ns):
             who = "no other voter" if target is None else f"node {target} is not another voter that"
-            message = f"{who} is connected and answers: leadership can't be transferred"
+            message = f"{who} is connected, answers and is intact: leadership can't be transferred"
             raise TransferFailed(message)
+        if target is not None and chosen.is_unchecked:
+            message = f"node {target} has just started, and is still checking its state: retry"
+            raise TransferFailed(message)
+        self._start(chosen, done, now_ns)
+
+    def _start(self, chosen: Peer, done: ChangeDone, now_ns: int) -> None:
         self._counters.transfers_started += 1
         self.target, self._done = chosen.node, done
         self._deadline_ns = now_ns + self._config.election_max_ns
         self._sent_ns = None
 
     def _may_lead(self, peer: Peer, now_ns: int) -> bool:
-        recent = now_ns - peer.heard_ns < self._config.election_max_ns
-        return peer.voter and peer.epoch > 0 and recent
+        return peer.voter and not peer.condition and self._peers.answers(peer, now_ns)
 
     def _most_caught_up(self, now_ns: int) -> Peer | None:
         able = [peer for peer in self._peers.all.values() if self._may_lead(peer, now_ns)]
-        return max(
-            able,
-            key=lambda p: (self._core.match_index(p.node), -p.sync_ns, -p.node),
-            default=None,
-        )
+        return max(able, key=self._fitness, default=None)
+
+    def _fitness(self, peer: Peer) -> tuple[int, ...]:
+        return not peer.is_unchecked, self._core.match_index(peer.node), -peer.sync_ns, -peer.node
 
     def pursue(self, now_ns: int) -> None:
         """Ask the target to start an election once it has the whole log.
@@ -128,9 +132,9 @@ class Transfer:
             return
         clamped_ns = self._clamped_ns
         if clamped_ns is not None and now_ns - clamped_ns >= self._config.election_max_ns:
-            self._hand_over(self._with_good_clock(now_ns), "its clock is off", now_ns)
+            self.hand_over(self._with_good_clock(now_ns), "its clock is off", now_ns)
         elif self._outbox.stalls(self._config):
-            self._hand_over(self._with_faster_disk(now_ns), "its log's disk stalls", now_ns)
+            self.hand_over(self._with_faster_disk(now_ns), "its log's disk stalls", now_ns)
 
     def _with_good_clock(self, now_ns: int) -> list[Peer]:
         able = [peer for peer in self._peers.all.values() if self._may_lead(peer, now_ns)]
@@ -141,11 +145,12 @@ class Transfer:
         able = [peer for peer in self._peers.all.values() if self._may_lead(peer, now_ns)]
         return [peer for peer in able if 2 * peer.sync_ns < mine]
 
-    def _hand_over(self, fitter: list[Peer], reason: str, now_ns: int) -> None:
-        if not fitter:
+    def hand_over(self, fitter: list[Peer], reason: str, now_ns: int) -> None:
+        """Transfer leadership to the best of these voters, unless a transfer is in progress."""
+        if not fitter or self.target is not None:
             return
         self._retry_ns = now_ns + self._config.handover_retry_ns
-        peer = max(fitter, key=lambda p: (self._core.match_index(p.node), -p.sync_ns, -p.node))
+        peer = max(fitter, key=self._fitness)
         self.reason = reason
         self._counters.handovers += 1
-        self.begin(peer.node, lambda _outcome: None, now_ns)
+        self._start(peer, lambda _outcome: None, now_ns)

@@ -9,7 +9,7 @@ from nokv_replication.frames import ENTRIES_MAX, ENTRIES_MAX_BYTES, Ack, Append,
 from nokv_replication.members.configurations import Configurations
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.storage.log import Log
-from nokv_replication.types import NEVER_NS, Counters, GroupConfig
+from nokv_replication.types import NEVER_NS, Condition, Counters, GroupConfig
 
 _ENTRY_OVERHEAD_BYTES = 16
 
@@ -58,6 +58,13 @@ class Peer(msgspec.Struct):
     """Largest index that it acknowledged and later lacked; 0: none. Never decreases."""
     useful_index: int = 0
     """Largest index that it acknowledged in this term before that index was committed."""
+    compares: bool = False
+    """Whether its build knows the verdicts of a majority (`GroupConfig.comparing_format`)."""
+    condition: Condition = Condition.INTACT
+    is_unchecked: bool = False
+    """Both from its last acknowledgement."""
+    lacks_log: bool = False
+    """Whether it needs entries that this log has dropped."""
 
     def number(self, body: Body) -> int:
         """Return the sequence number of a frame that is sent now."""
@@ -159,6 +166,19 @@ class Peers:
     def voters(self) -> list[int]:
         """Return the ids of connected voters, in order of admission."""
         return [node for node, peer in self.all.items() if peer.epoch and peer.voter]
+
+    def answers(self, peer: Peer, now_ns: int) -> bool:
+        """Return whether a peer is connected, and has lately answered this leader."""
+        return peer.epoch > 0 and now_ns - peer.heard_ns < self._config.election_max_ns
+
+    def wanting_images(self, index: int, now_ns: int) -> list[int]:
+        """Return the damaged members whose state an image after this entry can replace."""
+        return [
+            peer.node
+            for peer in self.all.values()
+            if peer.condition and Condition.KEPT not in peer.condition
+            if peer.member and peer.applied_index <= index and self.answers(peer, now_ns)
+        ]
 
     def begin_term(self, now_ns: int) -> None:
         """Reset the state of all peers when this node starts to lead."""
@@ -343,7 +363,7 @@ class Peers:
         if ack.success:
             if ack.next_index - 1 > core.commit_index():
                 peer.useful_index = ack.next_index - 1
-            peer.base_tried = -1
+            peer.base_tried, peer.lacks_log = -1, False
             self._shrink_window(peer, ack.next_index - 1, now_ns)
             if ack.next_index > peer.owed_index:
                 peer.owed_index = peer.owed_sequence = 0

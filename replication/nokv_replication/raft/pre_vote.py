@@ -36,6 +36,10 @@ class PreVotes:
         """Return whether no leader was heard from for the shortest election timeout."""
         return now_ns - self._contact_ns >= self._quiet_ns
 
+    def silent_at_ns(self, silence_ns: int) -> int:
+        """Return when the leader will have been silent for so long."""
+        return self._contact_ns + silence_ns
+
     def grants(self, request: PreVote, now_ns: int) -> bool:
         """Return whether this node would vote for that log in a newer term; changes nothing."""
         mine = (self._log.last_term, self._log.last_index)

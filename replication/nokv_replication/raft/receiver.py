@@ -12,7 +12,10 @@ from nokv_replication.frames import (
     Ack,
     Append,
     Body,
+    Compare,
+    Compared,
     Mismatch,
+    Order,
     PreVote,
     PreVoteGranted,
     Probe,
@@ -28,10 +31,12 @@ from nokv_replication.frames import (
 )
 from nokv_replication.members.configurations import Configurations
 from nokv_replication.raft._pysyncobj import Core
+from nokv_replication.raft.agreement import Agreement
 from nokv_replication.raft.appends import AppendFilter
 from nokv_replication.raft.apply import Applier
 from nokv_replication.raft.peers import Peers
 from nokv_replication.raft.pre_vote import PreVotes
+from nokv_replication.raft.quarantine import Quarantine
 from nokv_replication.raft.reads import Reads, Send
 from nokv_replication.raft.timekeeping import Timekeeper
 from nokv_replication.storage.log import Log
@@ -46,6 +51,8 @@ class Receiver:
     _log: Log
     _peers: Peers
     _applier: Applier
+    _quarantine: Quarantine
+    _agreement: Agreement
     _pre_votes: PreVotes
     _reads: Reads
     _timekeeper: Timekeeper
@@ -94,9 +101,7 @@ class Receiver:
         state.sync_ns = body.sync_ns
         if state.voter:
             self._timekeeper.record_clock(peer, body.wall_ns, self._now_ns)
-        mine = self._applier.fingerprint_at(body.applied_index)
-        if mine is not None and mine != body.fingerprint:
-            self._send(peer, Mismatch(self._core.term(), body.applied_index, mine))
+        self._agreement.on_report(state, body.applied_index, body.fingerprint)
         self._peers.on_ack(state, body, self._now_ns)
 
     def _may_ask(self, peer: int) -> bool:
@@ -160,7 +165,8 @@ class Receiver:
 
     def _on_read_ask(self, peer: int, _sequence: int, body: ReadAsk) -> None:
         leads = self._core.is_leader() and body.term == self._core.term()
-        if not (leads and self._reads.add_remote(peer, body.nonce)):
+        may_ask = leads and not self._agreement.holds_clients
+        if not (may_ask and self._reads.add_remote(peer, body.nonce)):
             self._send(peer, ReadAnswer(body.term, body.nonce, ok=False, index=0))
 
     def _on_read_answer(self, peer: int, _sequence: int, body: ReadAnswer) -> None:
@@ -184,9 +190,24 @@ class Receiver:
             self.too_far_base = body.base_index
             self._reads.refuse_unreachable()
 
-    def _on_mismatch(self, _peer: int, _sequence: int, body: Mismatch) -> None:
+    def _on_mismatch(self, peer: int, _sequence: int, body: Mismatch) -> None:
         if body.term == self._core.term():
-            self._applier.check_fingerprint(body.index, body.fingerprint)
+            self._quarantine.on_mismatch(self._peers[peer], body)
+
+    def _on_compare(self, peer: int, _sequence: int, body: Compare) -> None:
+        if body.term == self._core.term():
+            self._agreement.on_tie(body.tie)
+            mine = self._applier.fingerprints.at(body.index)
+            if mine is not None and not self._quarantine.condition:
+                self._send(peer, Compared(body.term, body.index, mine))
+
+    def _on_compared(self, peer: int, _sequence: int, body: Compared) -> None:
+        if body.term == self._core.term():
+            self._agreement.on_answer(peer, body.index, body.fingerprint)
+
+    def _on_order(self, _peer: int, _sequence: int, body: Order) -> None:
+        if body.term == self._core.term():
+            self._quarantine.on_order(body)
 
     def _on_timeout_now(self, peer: int, _sequence: int, body: TimeoutNow) -> None:
         if body.term != self._core.term() or peer != self._core.leader():
@@ -215,4 +236,7 @@ class Receiver:
         Mismatch: _on_mismatch,
         TimeoutNow: _on_timeout_now,
         Removed: _on_removed,
+        Compare: _on_compare,
+        Compared: _on_compared,
+        Order: _on_order,
     }

@@ -9,7 +9,8 @@ from nokv_replication.ports import Clock
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.raft.apply import Applier
 from nokv_replication.raft.outbox import Outbox
-from nokv_replication.raft.peers import Peers
+from nokv_replication.raft.peers import Peer, Peers
+from nokv_replication.raft.quarantine import Quarantine
 from nokv_replication.raft.reads import Send
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.storage.log import Log
@@ -24,6 +25,7 @@ class Sending:
     _peers: Peers
     _receiver: Receiver
     _applier: Applier
+    _quarantine: Quarantine
     _outbox: Outbox
     _clock: Clock
     _send: Send
@@ -60,13 +62,14 @@ class Sending:
                 heartbeat = Append(core.term(), *peers.matched(peer), commit_index, [])
                 self._outbox.send_now(peer, heartbeat)
             elif peer.node == core.leader():
-                answer = self._answer(core.term(), 0, 1, success=False, reset=False)
+                answer = self._answer(peer, core.term(), 0, 1, success=False, reset=False)
                 self._outbox.send_now(peer, answer)
 
     def _append(self, peer: int, message: dict[str, Any]) -> None:
         if "prevLogIdx" not in message:
             # The library would send a dump here: the peer needs entries that this log dropped.
             self._core.set_next_index(peer, self._log.last_index + 1)
+            self._peers[peer].lacks_log = True
             self.too_far(peer, self.now_ns)
             self._send(peer, TooFar(self._core.term(), self._log.base_index, self._log.base_term))
             return
@@ -84,20 +87,21 @@ class Sending:
         next_index, success, reset = self._receiver.filter.rewrite_answer(message)
         if success:
             self._receiver.too_far_base = None
-        self._send(peer, self._answer(term, sequence, next_index, success=success, reset=reset))
+        leader = self._peers[peer]
+        ack = self._answer(leader, term, sequence, next_index, success=success, reset=reset)
+        self._send(peer, ack)
 
     def _answer(
-        self, term: int, sequence: int, next_index: int, *, success: bool, reset: bool
+        self, leader: Peer, term: int, sequence: int, next_index: int, *, success: bool, reset: bool
     ) -> Ack:
-        applier = self._applier
         return Ack(
             term=term,
             sequence=sequence,
             success=success,
             reset=reset,
             next_index=next_index,
-            applied_index=applier.applied.index,
-            fingerprint=applier.fingerprint(),
+            applied_index=self._applier.applied.index,
+            fingerprint=self._quarantine.report(leader),
             wall_ns=max(0, self._clock.wall_ns()),
             free_bytes=self.free_bytes,
             sync_ns=self._outbox.recent_sync_ns(),

@@ -9,8 +9,9 @@ _ZEROS = bytes(1 << 20)
 class OsDisk:
     """The files of one folder, through the operating system. Handles are file descriptors."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_writable: bool = True) -> None:
         self._folder = folder
+        self._access = os.O_RDWR if is_writable else os.O_RDONLY
 
     def listdir(self) -> list[str]:
         """Return the names in the folder, in any order."""
@@ -22,8 +23,8 @@ class OsDisk:
         return os.open(self._folder / name, flags, 0o600)
 
     def open(self, name: str) -> int:
-        """Open an existing file for reading and writing."""
-        return os.open(self._folder / name, os.O_RDWR | os.O_CLOEXEC)
+        """Open an existing file."""
+        return os.open(self._folder / name, self._access | os.O_CLOEXEC)
 
     def close(self, handle: int) -> None:
         """Close a handle."""

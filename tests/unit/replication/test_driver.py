@@ -480,7 +480,7 @@ def test_a_fatal_error_exits_the_process(tmp_path: Path) -> None:
     async def scenario(cluster: Nodes) -> None:
         leader = await cluster.leader()
         victim = next(n for n in cluster.drivers if n != leader)
-        cluster.machines[victim]._hash = b"diverged"
+        cluster.machines[victim].apply = None
         await cluster.drivers[leader].propose(b"x")
         await cluster.until(lambda: bool(cluster.exits))
         assert cluster.exits == [EXIT_FATAL]

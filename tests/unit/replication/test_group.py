@@ -12,7 +12,6 @@ from nokv_replication import (
     Committed,
     ConfigurationError,
     DiskFailed,
-    Diverged,
     GroupConfig,
     Members,
     NotLeader,
@@ -305,13 +304,6 @@ class TestApply:
             script.deliver(2, 1)
         with pytest.raises(AssertionError, match="failed"):
             script.groups[1].step()
-
-    def test_a_follower_that_differs_stops(self) -> None:
-        script = leading()
-        script.machines[2]._hash = b"other"
-        script.propose(1, b"x")
-        with pytest.raises(Diverged, match="differ from the leader"):
-            script.settle(rounds=20)
 
 
 class TestTimes:

@@ -25,6 +25,7 @@ __all__ = ["make_nodes", "pytestmark"]
 
 
 @pytest.mark.long
+@pytest.mark.allow_logs("may lack the last changes", "requests unanswered")  # without a majority
 def test_recalls(make_nodes: Callable[..., Nodes]) -> None:
     nodes = make_nodes(3)
     nodes.start()

@@ -160,7 +160,10 @@ async def choose(store: ObjectStore, source: str) -> Stream:
     found = owners + copies if cluster else owners
     if not found:
         whose = f"cluster {cluster}" if cluster else "the owner of a volume"
-        hint = "check the store, and see what it has: nokv backup list --store STORE"
+        hint = (
+            "check the store, and see what it has: nokv backup list --store STORE. If a node has"
+            " survived, see --survivor in nokv backup restore --help"
+        )
         raise BackupGone(f"the store has no continuous backup of {whose}", hint=hint)
     if len(found) > 1:
         hint = f"say which: {', '.join(one.source for one in found)}"

@@ -1,4 +1,4 @@
-"""Rebuilds the states of a volume's shards from its continuous backup."""
+"""Rebuilds the states of a volume's shards from its continuous backup, and from a survivor."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import shutil
 import time
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -26,19 +26,26 @@ from nokv.backup.continuous.layout import (
 from nokv.backup.continuous.marks import Mark
 from nokv.backup.format import Head, ShardImage
 from nokv.client.shard_placement import reserved_at
-from nokv.errors import BackupDamaged, BackupGone, NotSupported, ObjectCorrupt, ObjectMissing
+from nokv.errors import (
+    BackupDamaged,
+    BackupGone,
+    DataDirectoryError,
+    NotSupported,
+    ObjectCorrupt,
+    ObjectMissing,
+)
 from nokv.kv.errors import ImageDamaged, ImageNewer
 from nokv.kv.image import LmdbImageSink, read_pieces
 from nokv.kv.lmdb_store import DIRTY_BYTES_MAX, LmdbKV
 from nokv.objects.interface import ObjectStore
-from nokv.progress import report_step
+from nokv.progress import report_count, report_step
 from nokv.state.machine import Incompatible, StateMachine
 from nokv.state.ops.backup import relied_on
 from nokv.state.store.records import Position
 from nokv.times import moment_text
 from nokv.types.formats import RETENTION_FORMAT
 from nokv.types.shards import ListPlaced, PlacedReply
-from nokv.types.streams import NEWEST
+from nokv.types.streams import NEWEST, LogEntry
 from nokv.types.values import Caller
 
 SEGMENTS_AT_ONCE: Final = 16
@@ -58,19 +65,81 @@ class Reached(msgspec.Struct, frozen=True):
     """The time of its last entry, or the requested moment if it has later ones; ns since 1970."""
     lost: str = ""
     """The damage that hides its later history, or empty."""
+    survivor_entries: int = 0
+    """How many of its entries a surviving node has added to those of the bucket."""
 
     def __str__(self) -> str:
         """Describe it for the operator."""
         until = moment_text(self.until_ns - self.until_ns % 10**9)
         has = f"has every change until {until}" if self.index else "is empty"
+        if self.survivor_entries:
+            has += f", with {self.survivor_entries} log entries from the survivor"
         return f"shard {self.shard} {has}" + (self.lost and f"; the rest is lost: {self.lost}")
+
+
+class Replica(Protocol):
+    """One shard of a node that has survived its cluster."""
+
+    @property
+    def base_index(self) -> int:
+        """The entry before the first one of its log."""
+        ...
+
+    @property
+    def last_index(self) -> int:
+        """The last entry of its log, committed or not."""
+        ...
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry, from `base_index` on."""
+        ...
+
+    def entry(self, index: int) -> LogEntry:
+        """Return an entry after `base_index`."""
+        ...
+
+    def copy_state(self, path: Path) -> None:
+        """Create a store with a state from `base_index` on. Raises DataDirectoryError."""
+        ...
+
+
+def contradicts(replica: Replica, index: int, wall_ns: int, term: int = 0) -> bool:
+    """Return whether a log has another history than a committed entry, whose term may be unknown.
+
+    The time counts too, because disks that were set back repeat terms.
+    """
+    if index < replica.base_index:
+        return term > replica.term_at(replica.base_index)
+    if index > replica.last_index:
+        return False
+    if term not in {0, replica.term_at(index)}:
+        return True
+    return index > replica.base_index and replica.entry(index).wall_ns not in {0, wall_ns}
+
+
+def _contradicts_state(replica: Replica, path: Path) -> bool:
+    with closing(LmdbKV(path)) as kv:
+        machine = StateMachine(kv)
+        at = machine.applied()
+        return contradicts(replica, at.index, machine.counters.wall_ns, at.term)
+
+
+def _apply_entry(machine: StateMachine, kv: LmdbKV, index: int, entry: LogEntry) -> None:
+    counters = machine.counters
+    times = max(entry.wall_ns, counters.wall_ns), max(entry.cluster_ns, counters.cluster_ns)
+    # A restore replaces the members.
+    list(machine.apply(Position(index, entry.term, b""), *times, entry.commands))
+    machine.take_effects()
+    if kv.dirty_bytes >= DIRTY_BYTES_MAX:
+        machine.commit()
 
 
 class Replay:
     """The states of all shards, in the stores at `path_of(shard)`, which it replaces.
 
     Each has the entries up to the time `until_ns`. With `accept_damage`, a shard ends before a
-    damaged or missing object instead of failing.
+    damaged or missing object instead of failing. `survivor` has a node's replicas by shard, which
+    continue the stream.
     """
 
     def __init__(
@@ -81,7 +150,10 @@ class Replay:
         *,
         accept_damage: bool = False,
         until_ns: int = NEWEST,
+        survivor: Mapping[int, Replica] | None = None,
     ) -> None:
+        assert survivor is None or until_ns == NEWEST
+        self._survivor = survivor
         self._store = store
         self._stream = stream
         self._path_of = path_of
@@ -93,6 +165,8 @@ class Replay:
         self.reached: dict[int, Reached] = {}
         self.damaged: dict[str, str] = {}
         """Objects that could not be used, with the reason. Others may have replaced them."""
+        self.unused: dict[int, str] = {}
+        """The shards to which the survivor has added nothing, with the reason."""
 
     @property
     def head(self) -> Head:
@@ -116,10 +190,13 @@ class Replay:
     async def catch_up(self) -> None:
         """Replay all that the bucket has now. A repeated call continues from there.
 
-        Raises BackupDamaged, NotSupported, ObjectStoreError, StoreFailed; and BackupGone if the
-        moment is before the oldest image.
+        Raises BackupDamaged, NotSupported, ObjectStoreError, StoreFailed; BackupGone if the moment
+        is before the oldest image; and DataDirectoryError if the survivor is damaged.
         """
-        self._listed = await self._list_at_once()
+        before, self._listed = self._listed, await self._list_at_once()
+        for shard, one in list(self.reached.items()):
+            if one.survivor_entries and before.get(shard) != self._listed.get(shard):
+                del self.reached[shard]  # the original may have committed another tail
         await self._advance(0)
         self._check(self.reached[0])
         with closing(LmdbKV(self._path_of(0))) as kv:
@@ -133,12 +210,17 @@ class Replay:
             if shard in used or not is_new:
                 await self._advance(shard)
                 self._check(self.reached[shard])
+            elif shard in (self._survivor or ()):
+                await self._advance(shard)
+                if not self.reached[shard].index:
+                    del self.reached[shard]
         self.reached = {n: self.reached[n] for n in (0, *numbers) if n in self.reached}
 
     @property
     def end_ns(self) -> int:
         """The time of the newest entry in the bucket."""
-        return max(end.wall_ns for one in self._listed.values() if (end := one.furthest()))
+        ends = (one.furthest() for one in self._listed.values())
+        return max((end.wall_ns for end in ends if end), default=0)
 
     @property
     def replaced(self) -> list[str]:
@@ -160,6 +242,8 @@ class Replay:
 
     def mark(self) -> Mark:
         """Return the mark with the versions, if the original has retained all that they need."""
+        if any(one.survivor_entries for one in self.reached.values()):
+            return Mark()  # the original may give the versions of the tail to other changes
         for image in self.head.images:
             one, listing = self.reached[image.shard], self._listing(image.shard)
             end = listing.furthest()
@@ -209,9 +293,13 @@ class Replay:
                 "put the object back; or restore the state before it: --accept-damage for this"
                 " shard, --until complete for all"
             )
+            if self._survivor is not None:
+                hint = "use another survivor; or give up what this shard lacks: --accept-damage"
             raise BackupDamaged(reached.lost, hint=hint)
 
     async def _advance(self, shard: int) -> None:
+        if self.reached.get(shard, Reached(shard)).survivor_entries:
+            return
         listing = self._listing(shard)
         while True:  # each turn finds a damaged object, or follows a pruning
             known = len(self.damaged)
@@ -226,12 +314,72 @@ class Replay:
                 if len(self.damaged) == known:
                     break
         reached, end = self.reached.get(shard, Reached(shard)), listing.furthest()
+        if self._survivor is not None:
+            reached = self._continue(reached, self._survivor.get(shard), end)
         lost, folder = "", listing.folder
-        if end is None or (end.last > reached.index and reached.until_ns < self._until_ns):
+        if end is None:
+            is_short = not reached.survivor_entries
+        else:
+            is_short = end.last > reached.index and reached.until_ns < self._until_ns
+        if is_short and not self._stream.is_on:
+            lost = f"there is no continuous backup, and {self.unused[shard]}"
+        elif is_short:
             reasons = [text for name, text in self.damaged.items() if name.startswith(folder)]
             what = f"the segment log-{reached.index + 1:016x}-*" if reached.index else "an image"
             lost = "; ".join(reasons) or f"{folder} lacks {what}"
         self.reached[shard] = msgspec.structs.replace(reached, lost=lost)
+
+    def _continue(
+        self, reached: Reached, replica: Replica | None, end: Image | Segment | None
+    ) -> Reached:
+        """Apply the survivor's entries after those of the stream, or note why there are none."""
+        shard, path = reached.shard, self._path_of(reached.shard)
+        if not reached.index:
+            shutil.rmtree(path, ignore_errors=True)
+        if reason := self._prepare_tail(reached, replica, end):
+            self.unused[shard] = reason
+            return reached
+        assert replica is not None
+        # After an interrupted installation of an image, the log is older than the state.
+        last = 0 if _contradicts_state(replica, path) else replica.last_index
+        with closing(LmdbKV(path)) as kv, _needing_build(f"the survivor's shard {shard}"):
+            machine = StateMachine(kv)
+            for index in range(machine.applied().index + 1, last + 1):
+                report_count("replaying the survivor's entries", index - reached.index)
+                _apply_entry(machine, kv, index, replica.entry(index))
+            if not machine.initialised():
+                self.unused[shard] = f"the survivor has not begun shard {shard}"
+                return reached
+            index, wall_ns = machine.commit(), machine.counters.wall_ns
+        self.unused.pop(shard, None)
+        return Reached(shard, index, machine.version, wall_ns, "", index - reached.index)
+
+    def _prepare_tail(
+        self, reached: Reached, replica: Replica | None, end: Image | Segment | None
+    ) -> str:
+        """Give a shard a state that the survivor's log continues, or return why it is not used."""
+        shard, path = reached.shard, self._path_of(reached.shard)
+        if replica is None:
+            return f"the survivor has no usable replica of shard {shard}"
+        if replica.last_index <= reached.index:
+            return f"the survivor has no later entries of shard {shard}"
+        if _contradicts_state(replica, path) or (
+            end and contradicts(replica, end.last, end.wall_ns)
+        ):
+            return f"the survivor's log of shard {shard} contradicts the backup, and is ignored"
+        if replica.base_index > reached.index:
+            copy = path.with_name(f"{path.name}.survivor")
+            shutil.rmtree(copy, ignore_errors=True)
+            try:
+                with _needing_build(f"the survivor's shard {shard}"):
+                    replica.copy_state(copy)
+            except DataDirectoryError as error:
+                if not self._accept_damage:
+                    raise
+                return error.message
+            shutil.rmtree(path)
+            copy.rename(path)
+        return ""
 
     async def _follow(self, shard: int, listing: Listing) -> None:
         """Replay up to the end, or discard the state at the first damaged object."""
@@ -274,20 +422,15 @@ class Replay:
         self, shard: int, machine: StateMachine, kv: LmdbKV, segment: Segment, data: bytes
     ) -> None:
         """Apply what the state lacks of a segment, up to the moment. Raises BackupDamaged."""
-        first, counters = machine.applied().index + 1, machine.counters
+        first = machine.applied().index + 1
         if first < segment.first:  # the moment was in an earlier one
             return
         entries, fingerprint = decode_segment(segment.name, data)
         for index, entry in enumerate(entries[first - segment.first :], first):
             if entry.wall_ns > self._until_ns:
                 return
-            times = max(entry.wall_ns, counters.wall_ns), max(entry.cluster_ns, counters.cluster_ns)
-            # A restore replaces the members.
-            list(machine.apply(Position(index, entry.term, b""), *times, entry.commands))
-            machine.take_effects()
+            _apply_entry(machine, kv, index, entry)
             self._note_time(shard, machine)
-            if kv.dirty_bytes >= DIRTY_BYTES_MAX:
-                machine.commit()
         if fingerprint not in {b"", machine.fingerprint()}:
             raise BackupDamaged("its commands have other results than they had on the nodes")
 
@@ -313,9 +456,16 @@ class Replay:
     @contextmanager
     def _noting_damage(self, name: str) -> Iterator[None]:
         try:
-            yield
+            with _needing_build(name):
+                yield
         except (BackupDamaged, ImageDamaged, ObjectCorrupt) as error:
             self.damaged[name] = f"{name} is damaged: {getattr(error, 'message', error)}"
-        except (ImageNewer, Incompatible) as error:
-            hint = "use the version of nokv that the nodes ran, or a newer one"
-            raise NotSupported(f"{name}: {error}", hint=hint) from error
+
+
+@contextmanager
+def _needing_build(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (ImageNewer, Incompatible) as error:
+        hint = "use the version of nokv that the nodes ran, or a newer one"
+        raise NotSupported(f"{name}: {error}", hint=hint) from error

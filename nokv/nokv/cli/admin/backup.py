@@ -8,6 +8,7 @@ import os
 import tempfile
 import time
 from collections.abc import Iterable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -105,6 +106,11 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     _add_source(restore)
     add_kms_key(restore)
     add_restore_options(restore)
+    restore.add_argument(
+        "--survivor", type=Path, metavar="DIR",
+        help="add the changes that bucket:latest lacks from the data directory of a stopped node,"
+        " which remains unchanged",
+    )  # fmt: skip
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE",
         help="settings of the new cluster's first node, whose data directory is created",
@@ -484,22 +490,26 @@ async def _verified(options: argparse.Namespace) -> int:
 
 async def _restore(options: argparse.Namespace) -> int:
     from nokv.admin.named_backups import restore_named
+    from nokv.admin.survivor import open_survivor
     from nokv.server.config import load
     from nokv.server.datadir import MemberAddress
 
     config = load(options.config, {})
     _check_endpoint(options)
     peer, rpc = options.peer or config.peer.address, options.rpc or config.rpc.address
-    with output.status():
+    path, choices = options.survivor, choices_of(options)
+    opened = open_survivor(path, accept_damage=choices.accept_damage) if path else nullcontext()
+    with output.status(), opened as survivor:
         made = await restore_named(
             options.source,
             _store_named(options) if options.store else None,
             config,
             MemberAddress(options.node, peer, rpc),
-            choices_of(options),
+            choices,
             silence_ns=options.silence,
             join_file=options.join_file,
             held=not options.unheld,
+            survivor=survivor,
         )
     volume, sources = made.identity.cluster.volume.volume, made.sources
     for text in made.notes:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
-from nokv.cli.admin.status import lacks_space
+from nokv.cli.admin.status import lacks_space, scan_age
 from nokv.cli.connection import guard_exported_secret
 from nokv.cli.namespace.retention import retaining
 from nokv.cli.namespace.snapshot_schedule import problem_of
@@ -106,7 +106,10 @@ async def _run(
                     subject, advice = f"shard {shard} at {one.address}", "read that node's log"
                     on_finding(Finding("failure", subject, f"no answer: {one.error}", advice))
                 elif has_quorum(found) and (text := one.trouble or one.warning):
-                    on_finding(Finding("warning", f"shard {shard} on node {one.status.node}", text))
+                    subject = f"shard {shard} on node {one.status.node}"
+                    on_finding(
+                        Finding("failure" if one.needs_operator else "warning", subject, text)
+                    )
     except Unavailable as error:
         on_finding(Finding("failure", "shards", error.message, "repair shard 0 first"))
     for finding in (*_lags(seen), *_disks(seen), *_one_cluster(answered)):
@@ -129,11 +132,17 @@ def _node(one: NodeStatus) -> Finding:
         text = f"no answer from node {one.node}" if one.node else "no answer"
         return Finding("failure", f"node at {one.address}", f"{text}: {one.error}", advice)
     subject = f"node {one.status.node} at {one.address}"
+    if one.needs_operator:
+        return Finding("failure", subject, one.trouble or one.warning)
+    if one.status.health is not None and one.status.health.is_quarantined:
+        return Finding("warning", subject, one.trouble)
     if one.trouble:
         return Finding("failure", subject, f"not ready: {one.trouble}", "read its log")
     if one.warning:
         return Finding("warning", subject, one.warning)
     text = f"{one.status.role} in term {one.status.term}, build {one.status.build}"
+    if one.scan_age_s is not None:
+        text += f", state scanned {scan_age(one)}"
     return Finding("ok", subject, text)
 
 

@@ -36,7 +36,8 @@ WAIT_S: Final = 3600.0
 def add_member(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv member`."""
     parser.epilog = (
-        "To replace a lost or damaged node: 1. Check with `nokv member list` that the other nodes"
+        "The other nodes repair a damaged state by themselves. To replace a lost node, or one"
+        " that is damaged again and again: 1. Check with `nokv member list` that the other nodes"
         " have a majority and a leader. 2. Initialise a new node with `nokv init --join`, under a"
         " new number. 3. Add it with `nokv member add --wait`. 4. Remove the lost node with `nokv"
         " member remove`. Never start a node on an older copy of its data directory. In a volume"
@@ -102,6 +103,13 @@ def add_member(parser: argparse.ArgumentParser) -> None:
     )
     _add_shard(transfer, "apply to this shard only")
     _change(transfer, _transfer)
+
+    trust = add_action(actions, "trust", "end a tie or a quarantine with the state of one voter")
+    trust.add_argument(
+        "node", type=int, metavar="NUMBER", help="the node whose state replaces all that differ"
+    )
+    _add_shard(trust, "the shard whose state it is (default: 0)")
+    _change(trust, _trust)
 
     join_file = add_action(actions, "join-file", "write the file with which a new node joins")
     join_file.add_argument(
@@ -278,6 +286,13 @@ async def _remove(admin: Admin, options: argparse.Namespace) -> int:
     if not options.shard:
         await admin.remove(node)
         print(f"node {node} is no longer a member; stop it, and never use its number again")
+    return 0
+
+
+async def _trust(admin: Admin, options: argparse.Namespace) -> int:
+    async with admin.of_shard(options.shard or 0) as group:
+        await group.trust(options.node)
+    print(f"node {options.node} leads, and the others take its state: watch nokv status")
     return 0
 
 

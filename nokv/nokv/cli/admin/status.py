@@ -7,6 +7,8 @@ import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
@@ -14,6 +16,7 @@ from nokv.cli.connection import add_node, find_cluster, found_token, guard_expor
 from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import UsageError
+from nokv.types.display import duration
 
 if TYPE_CHECKING:
     from nokv.client.cluster.status import NodeStatus
@@ -87,7 +90,7 @@ def _print(seen: list[NodeStatus], shard: int, *, as_json: bool) -> None:
             output.line(_fields(one) | {"shard": shard})
     else:
         rows = [_row(one) for one in seen]
-        head = ("node", "address", "role", "term", "version", "lag", "log", "free", "state")
+        head = ("node", "address", "role", "term", "version", "lag", "log", "free", "scan", "state")
         print(output.table(head, rows))
 
 
@@ -123,6 +126,7 @@ def _fields(one: NodeStatus) -> dict[str, Any]:
         "build": status.build,
         "recent_sync_ns": status.recent_sync_ns,
         "slow_disk": status.slow_disk,
+        "health": status.health and msgspec.structs.asdict(status.health),
         "peers": [
             {"node": peer.node, "connected": peer.connected, "match_index": peer.match_index}
             for peer in status.peers
@@ -131,10 +135,15 @@ def _fields(one: NodeStatus) -> dict[str, Any]:
     }
 
 
+def scan_age(one: NodeStatus) -> str:
+    """Return when a node has last checked all its records."""
+    return "-" if one.scan_age_s is None else f"{duration(one.scan_age_s)} ago"
+
+
 def _row(one: NodeStatus) -> tuple[str, ...]:
     status = one.status
     if status is None:
-        return (str(one.node or "?"), one.address, one.trouble, *[""] * 6)
+        return (str(one.node or "?"), one.address, one.trouble, *[""] * 7)
     lag = str(one.lag)
     free = "?" if one.free_bytes is None else output.size(one.free_bytes)
     state = f"not ready: {output.shown(one.trouble)}" if one.trouble else "ready"
@@ -144,6 +153,6 @@ def _row(one: NodeStatus) -> tuple[str, ...]:
         state += f", warning: {output.shown(one.warning)}"
     if status.slow_disk:
         state += f", slow disk: a sync takes {status.recent_sync_ns / 1e6:.0f} ms"
-    sizes = (output.size(status.log_bytes), free, state)
+    sizes = (output.size(status.log_bytes), free, scan_age(one), state)
     who = (str(status.node), one.address, status.role, str(status.term), str(status.version))
     return (*who, lag, *sizes)

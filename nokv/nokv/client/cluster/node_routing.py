@@ -168,6 +168,8 @@ class Router:
         """The newest state format that a node reported. A cluster's format never decreases."""
         self.sharded = False
         """Whether the volume had further shards in a node's last answer."""
+        self.reader = 0
+        """If not 0, the only node that is asked for reads."""
         self.root: tuple[bytes, ...] = ()
         """The directory to which commands and reads are confined; empty: the whole namespace."""
         self.caller: Caller | None = None
@@ -683,6 +685,8 @@ class Router:
         self.check_loop()
         if self.root:
             query = confine(query, self.root)
+        if self.reader:
+            node = self.find_node(self.reader)
         is_past = bool(getattr(query.read, "at_version", 0))
         leases = type(query.read) is Lookup and query.read.lease
         connection = self.pick(is_past=is_past, leases=leases) if node is None else node.live

@@ -19,6 +19,7 @@ from nokv.wire.secret import hello_with
 from nokv.wire.tls import connect_context
 
 PROBE_S = 2.0
+DELETIONS_WAIT_MAX_S = 86_400
 STALE_MS_MAX = 3_600_000
 """An old list of shards is better than none, if shard 0 has no majority."""
 
@@ -70,6 +71,23 @@ class NodeStatus(NamedTuple):
         known = self.status.warning
         return legacy_errors.warning(self.status.problem) if known is None else known
 
+    @property
+    def scan_age_s(self) -> float | None:
+        """The time since it last checked all its records; None if it has not since its start."""
+        status = self.status
+        if status is None or status.health is None or not status.health.scanned_ns:
+            return None
+        return max(0, status.clock_ns - status.health.scanned_ns) / 1e9
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether its state is damaged or disputed in a way that does not heal by itself."""
+        health = self.status and self.status.health
+        if not health:
+            return False
+        is_stuck = health.is_repeated or (bool(health.damage) and not health.is_quarantined)
+        return is_stuck or bool(health.tie) or health.deletions_wait_s >= DELETIONS_WAIT_MAX_S
+
 
 class ShardStatus(NamedTuple):
     """The nodes of one shard."""
@@ -82,11 +100,16 @@ class ShardStatus(NamedTuple):
 
 async def status_of(router: Router) -> tuple[ShardStatus, ...]:
     """Return the status of all shards of a connected client."""
-    addresses, secret = ",".join(node.address for node in router.nodes), router.credential.secret
-    first = await look(addresses, router.cluster, 0, secret.decode(), lambda: router.tls)
-    others = await look_at_others(first, router.cluster, secret.decode(), lambda: router.tls)
+    first, secret = await look_at(router), router.credential.secret.decode()
+    others = await look_at_others(first, router.cluster, secret, lambda: router.tls)
     shards = {0: first, **others}.items()
     return tuple(ShardStatus(number, tuple(seen), has_quorum(seen)) for number, seen in shards)
+
+
+async def look_at(router: Router) -> list[NodeStatus]:
+    """Return the status of the nodes of a router's shard."""
+    addresses, secret = ",".join(node.address for node in router.nodes), router.credential.secret
+    return await look(addresses, router.cluster, router.shard, secret.decode(), lambda: router.tls)
 
 
 async def look(

@@ -68,9 +68,10 @@ class OwnNode:
         """Return whether this node leads a shard."""
         return (await self._status(shard)).role == "leader"
 
-    async def is_removed(self) -> bool:
-        """Return whether this node knows that it has left shard 0."""
-        return (await self._status(0)).is_removed
+    async def lacks_first_shard(self) -> bool:
+        """Return whether this node knows that it has left shard 0, or is quarantined there."""
+        status = await self._status(0)
+        return status.is_removed or (status.health is not None and status.health.is_quarantined)
 
     async def close(self) -> None:
         """Close the connections."""

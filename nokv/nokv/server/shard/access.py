@@ -57,6 +57,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.PromoteMember: Sender.OPERATOR,
     rpc.RemoveMember: Sender.OPERATOR,
     rpc.TransferLeadership: Sender.OPERATOR,
+    rpc.TrustState: Sender.OPERATOR,
     rpc.OpenBackup: Sender.OPERATOR,
     rpc.ReadBackup: Sender.OPERATOR,
     rpc.CloseBackup: Sender.OPERATOR,
@@ -130,4 +131,5 @@ def public_status(status: rpc.StatusReply) -> rpc.StatusReply:
         not_ready=status.not_ready and "its operator can see why: nokv status",
         problem="",
         warning="",
+        health=status.health and replace(status.health, damage=status.health.damage and "damaged"),
     )

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.errors import BackupGone, InvalidArgument, NotReady
+from nokv.kv.errors import ImageDamaged
 from nokv.kv.image import LmdbImageSource
-from nokv.kv.lmdb_store import LmdbKV
 from nokv.wire.rpc import BackupOpened, BackupPieces
 
 log = logging.getLogger("nokv.backup")
@@ -39,8 +39,10 @@ class _Open:
 class BackupImages:
     """The open backups of one node."""
 
-    def __init__(self, kv: LmdbKV, node: int, now_s: Callable[[], float]) -> None:
-        self._kv = kv
+    def __init__(
+        self, open_image: Callable[[], LmdbImageSource], node: int, now_s: Callable[[], float]
+    ) -> None:
+        self._open_image = open_image
         self._node = node
         self._now_s = now_s
         self._open: dict[int, _Open] = {}
@@ -56,7 +58,7 @@ class BackupImages:
             self._miss(backup, f"{OPEN_MAX} other backups are open on this node")
             return
         commit()
-        self._open[backup] = _Open(LmdbImageSource(self._kv.open_reader()), self._now_s())
+        self._open[backup] = _Open(self._open_image(), self._now_s())
 
     def tick(self) -> None:
         """Close the images that were not read for IDLE_S."""
@@ -103,9 +105,14 @@ class BackupImages:
             raise InvalidArgument(f"offset {offset} is not the next one, {found.offset}")
         pieces: list[bytes] = []
         size = 0
-        while size < REPLY_BYTES and (piece := found.source.read()):
-            pieces.append(piece)
-            size += len(piece)
+        try:
+            while size < REPLY_BYTES and (piece := found.source.read()):
+                pieces.append(piece)
+                size += len(piece)
+        except ImageDamaged as error:
+            self._miss(backup, str(error))
+            self.close(backup)
+            raise BackupGone(f"this node cannot provide the image: {error}") from error
         answer = BackupPieces(tuple(pieces))
         found.last = (offset, answer)
         found.offset += size

@@ -43,6 +43,7 @@ class Digests:
         self._missed: OrderedDict[int, str] = OrderedDict()
         """Checkpoints that have no digest on this node, with the reason."""
         self._waiting: list[tuple[int, Call]] = []
+        self.on_damage: Callable[[str], None] = lambda _: None
         self.made_total = 0
         self.missed_total = 0
         if end is not None:
@@ -108,6 +109,8 @@ class Digests:
         if made is None:
             return
         self.made_total += 1
+        if message.damage:
+            self.on_damage(message.damage)
         reply = DigestReply(
             made.number, made.version, made.applied_index, message.families, message.digest
         )

@@ -113,6 +113,7 @@ class NodeView:
         raft_metrics(out, self._shard.group.status())
         self._rpc(out)
         self._state(out)
+        self._health(out)
         self._history(out)
         self._network(out)
         self._process(out)
@@ -181,7 +182,7 @@ class NodeView:
         rows, sizes = ([(kind, counts[at]) for kind, counts in written] for at in (0, 1))
         out.counters("nokv_state_written_rows_total", "Rows written or deleted.", "kind", rows)
         out.counters("nokv_state_written_bytes_total", "Their keys and values.", "kind", sizes)
-        if not shard.number:
+        if not shard.number and not shard.group.is_quarantined:
             text = "Start of the newest complete backup, in seconds since the epoch; 0: no backup."
             out.gauge("nokv_backup_last_seconds", text, self._last_backup_ns() / 1e9)
         out.gauge("nokv_disk_free_bytes", "Free space for state and log.", shard.free_bytes)
@@ -214,6 +215,22 @@ class NodeView:
                 out.gauge(f"nokv_{name}", text, value)
             else:
                 out.counter(f"nokv_{name}_total", text, value)
+
+    def _health(self, out: Exposition) -> None:
+        health = self._shard.integrity.health()
+        text = "End of the last scan of the state, in seconds since the epoch; 0: none yet."
+        out.gauge("nokv_state_scanned_seconds", text, health.scanned_ns / 1e9)
+        out.gauge("nokv_state_damaged", "1 while the state is damaged.", int(bool(health.damage)))
+        text = "1 while a damaged node applies and serves nothing."
+        out.gauge("nokv_state_quarantined", text, int(health.is_quarantined))
+        text = "1 while the second damage in a day waits for an operator."
+        out.gauge("nokv_state_damaged_again", text, int(health.is_repeated))
+        text = "Time of a repair in the last day, in seconds since the epoch; 0: none."
+        out.gauge("nokv_state_repaired_seconds", text, health.repaired_ns / 1e9)
+        text = "1 while the voters differ, and none has a majority."
+        out.gauge("nokv_state_tie", text, int(bool(health.tie)))
+        text = "For how long the leader has found no other voter to confirm a deletion."
+        out.gauge("nokv_deletions_wait_seconds", text, health.deletions_wait_s)
 
     def _history(self, out: Exposition) -> None:
         """Add the leader's last survey. It has no paths, because the page may be public."""

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from nokv.kv import errors as kv_errors
 from nokv.kv.errors import StoreFailed
-from nokv.kv.image import LmdbImageSink, LmdbImageSource
+from nokv.kv.image import LmdbImageSink, LmdbImageSource, refuse_damage
 from nokv.kv.lmdb_store import DIRTY_BYTES_MAX, LmdbKV
 from nokv.server.net.fair_share import Shares
 from nokv.state.effects import (
@@ -84,8 +84,11 @@ class PortSource:
         self.size_bytes: Final = source.size_bytes
 
     def read(self) -> bytes:
-        """Return the next piece, or b"" at the end."""
-        return self._source.read()
+        """Return the next piece, or b"" at the end. Raises ImageDamaged."""
+        try:
+            return self._source.read()
+        except kv_errors.ImageDamaged as error:
+            raise ImageDamaged(str(error)) from error
 
     def again(self) -> PortSource:
         """Return another pass over the same state."""
@@ -155,6 +158,10 @@ class MachinePort:
         self.kv: Final = kv
         self.effects: Effects | None = None
         self.shares: Shares | None = None
+        self.on_damage: Callable[[str], None] = refuse_damage
+        """Called if an image shows that the state is damaged (`LmdbImageSource`)."""
+        self.keeps_old: Callable[[], bool] = lambda: False
+        """Returns whether the store that an image replaces should remain for inspection."""
         self.between_entries = True
         """Whether the state can be read."""
         self.hold_until: Callable[[], bool] | None = None
@@ -233,12 +240,16 @@ class MachinePort:
         return self.machine.fingerprint()
 
     def digest(self) -> bytes:
-        """Not supported: the worker process digests checkpoints."""
-        raise AssertionError("only the simulator digests inside a replica")
+        """Return the store's running digest."""
+        return self.kv.digest
+
+    def open_image(self) -> LmdbImageSource:
+        """Return an image of the last committed state. It is retained until the image is closed."""
+        return LmdbImageSource(self.kv.open_reader(), self.on_damage)
 
     def image(self) -> PortSource:
-        """Return an image of the last committed state. It is retained until the image is closed."""
-        return PortSource(LmdbImageSource(self.kv.open_reader()))
+        """Return `open_image` for replication."""
+        return PortSource(self.open_image())
 
     def receive(self, applied: Applied) -> PortSink:
         """Create a new store beside the current one for an image. Raises ImageRefused."""
@@ -250,7 +261,7 @@ class MachinePort:
         assert isinstance(sink, PortSink)
         assert self.between_entries
         self.hold_until = None
-        self.kv.replace(sink.path)
+        self.kv.replace(sink.path, keep=self.keeps_old())
         self.machine.reload()
         self._durable_index = self.machine.applied().index
         self._look_for_volume()

@@ -25,6 +25,7 @@ from nokv.monitoring.http import HttpServer
 from nokv.server import checkpoint_channel, logs
 from nokv.server.datadir import REFUSAL_FILE, giving_hint, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
+from nokv.server.shard.failures import find_cause
 from nokv.server.shard.http_pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
 from nokv.state.machine import Incompatible
@@ -50,11 +51,15 @@ async def _serve(spec: ProcessSpec) -> int:
             spec.config,
             checkpoint_channel.inherited(spec.channel_fds[spec.shard]),
             shard=spec.shard,
+            is_lost=spec.is_lost,
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
             start_signer=lambda: os.kill(spec.parent, signal.SIGUSR2),
         )
-    except (NokvError, StoreFailed, Incompatible, Fatal, PermissionError) as error:
-        return _not_started(spec, error)
+    except Exception as error:
+        cause = find_cause(spec.config, spec.shard, error)
+        if isinstance(cause, NokvError | StoreFailed | Incompatible | Fatal | PermissionError):
+            return _not_started(spec, cause)
+        raise
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)

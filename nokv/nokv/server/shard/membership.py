@@ -173,8 +173,11 @@ class Membership:
     def common_format(self) -> int:
         """Return the newest state format that all members support.
 
-        Returns 0 while a member is disconnected.
+        Returns 0 while a member is disconnected. It also waits until the states were compared, so
+        that an operator who learns of a difference can still return to the old build.
         """
+        if not self._group.has_compared:
+            return 0
         heard = {p.node: p.machine_format for p in self._group.status().peers if p.connected}
         heard[self._node] = STATE_FORMAT
         return common_format([heard.get(member.node, 0) for member in self._group.members])

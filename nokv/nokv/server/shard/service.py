@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from nokv.errors import (
+    BackupGone,
     BadRequest,
     Forbidden,
     ForeignVolume,
@@ -27,7 +28,7 @@ from nokv.errors import (
     UnknownSession,
     WrongCluster,
 )
-from nokv.kv.errors import StoreFailed
+from nokv.kv.errors import RecordDamaged, StoreFailed
 from nokv.server.datadir import NodeFile
 from nokv.server.net.admin_auth import AdminAuth
 from nokv.server.net.clients import Clients
@@ -42,6 +43,7 @@ from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes, read_error
 from nokv.server.shard.gc_requests import GcRequests
+from nokv.server.shard.integrity import SCANNING, Integrity
 from nokv.server.shard.leader_duties import LeaderDuties
 from nokv.server.shard.lock_waits import LockWaits
 from nokv.server.shard.machine import MachinePort
@@ -108,9 +110,11 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
     StreamUpkeep,
+    TransferLeadership,
+    TrustState,
 )
 from nokv.wire.rpc import PeerStatus as WirePeerStatus
-from nokv_replication import Group, ReadOutcome, ReplicationError
+from nokv_replication import Group, ReadOutcome, ReplicationError, Tie
 
 log = logging.getLogger("nokv.service")
 
@@ -195,6 +199,8 @@ class Service:
 
     _status: tuple[object, StatusReply] | None = None
     """The last answer of `_recent_status`, with its key."""
+    _store_problem = ""
+    """Why this node's worker cannot use the object store, or empty."""
 
     def __init__(
         self,
@@ -211,6 +217,7 @@ class Service:
         backups: BackupImages,
         watches: Watches,
         gc: GcRequests,
+        integrity: Integrity,
         build: str,
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
@@ -228,12 +235,11 @@ class Service:
         self._ages = ages
         self._digests = digests
         self._space = space
-        self._store_problem = ""
-        """Why this node's worker cannot use the object store, or empty."""
         self.backups: Final = backups
         self.streaming: Final = Streaming(group, port, shard, now_s)
         self._watches = watches
         self.gc: Final = gc
+        self._integrity = integrity
         self._build = build
         self._now_s = now_s
         self._wall_ns = wall_ns
@@ -301,13 +307,14 @@ class Service:
         return None if told == self._told else self._greeting()
 
     def _greeting(self) -> HelloReply:
+        volume = None if self._group.is_quarantined else self._port.volume
         return HelloReply(
             PROTOCOL,
             self._identity.cluster.cluster,
             node_of(self._identity.node),
             self.leader_address(),
             tuple(NodeAddress(n, a) for n, a in self._membership.addresses().items()),
-            self._port.volume and self._with_settings(self._port.volume),
+            volume and self._with_settings(volume),
             self._machine.format,
             self.is_sharded,
         )
@@ -340,7 +347,7 @@ class Service:
             else:
                 call.fail(NotLeader("this node does not lead"), self.leader_address())
         elif isinstance(body, OpenWatch):
-            self._check_serving()
+            self._check_reading(call)
             self._watches.check(body)
             self._reads.append((call, body))
         elif isinstance(body, Status):
@@ -363,15 +370,21 @@ class Service:
                 f"the object store cannot be used: {body.problem}" if body.problem else ""
             )
             call.answer(Pong())
+        elif isinstance(body, TrustState):
+            self._integrity.trust(call)
         elif isinstance(body, Change):
             leads = self.leader_node() == self._identity.node
-            if leads and not self._duties.active:
+            if leads and not self._duties.active and not self._may_resign(body):
                 raise NotReady("this node was just elected and is not ready to lead yet")
             self._membership.handle(call, body, leads=leads, leader=self.leader_address())
         elif isinstance(body, SignerRequest):
             raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
+
+    def _may_resign(self, change: Change) -> bool:
+        """Return whether this is a transfer during a tie, in which a leader may start no duties."""
+        return isinstance(change, TransferLeadership) and self._group.tie != Tie.NONE
 
     def _give_keyring(self, call: Call, body: FetchKeyring) -> None:
         if self._admins.has_tls:
@@ -387,6 +400,9 @@ class Service:
     # ------------------------------------------------------------ backups
 
     def _backup(self, call: Call, body: OpenBackup | ReadBackup | CloseBackup) -> None:
+        if self._group.condition and not isinstance(body, CloseBackup):
+            message = "this node's state is damaged, so it provides no image"
+            raise BackupGone(message, hint="see nokv status")
         is_streamed = not body.backup and call.role == Role.WORKER
         if not (is_streamed or self._port.between_entries):
             raise NotReady("an entry is being applied")
@@ -434,6 +450,7 @@ class Service:
     def _gc(self, call: Call, body: ReportGc | RunGc) -> None:
         leads = self.leader_node() == self._identity.node and self._duties.active
         if isinstance(body, ReportGc):
+            self._integrity.deletions_wait_s = body.waiting_s
             call.answer(self.gc.report(body, leads=leads, commands=self.commands_total))
             return
         if not leads:
@@ -451,9 +468,20 @@ class Service:
         return f"the restored volume serves after {origin.silence_ns / 1e9:.0f} s of silence"
 
     def _check_serving(self) -> None:
-        """Raise NotReady during the silence after a restore."""
+        """Raise NotReady during a quarantine, and during the silence after a restore."""
+        self._integrity.check_open()
         if silence := self.silence():
             raise NotReady(silence)
+
+    def _check_reading(self, call: Call) -> None:
+        """Also raise it while a follower scans its state for the first time."""
+        self._check_serving()
+        if self._integrity.is_starting and call.role != Role.WORKER and self.another_serves():
+            raise NotReady(SCANNING)
+
+    def another_serves(self) -> bool:
+        """Return whether another node leads, and so can answer all requests."""
+        return self.leader_node() not in {None, self._identity.node}
 
     # ------------------------------------------------------------ commands
 
@@ -562,7 +590,7 @@ class Service:
     # ------------------------------------------------------------ reads
 
     def _query(self, call: Call, query: Query) -> None:
-        self._check_serving()
+        self._check_reading(call)
         if query.consistency == Consistency.BOUNDED:
             if query.max_stale_ms < 0:
                 raise InvalidArgument(
@@ -635,6 +663,8 @@ class Service:
         except NokvError as error:
             again = partial(self._in_turn, self._serve, call, query)
             self.proposals.locks.fail_read(call, error, again)
+        except RecordDamaged as error:
+            call.fail(self._integrity.found_in_read(error))
         except (StoreFailed, MemoryError):
             raise
         except Exception as error:
@@ -669,6 +699,8 @@ class Service:
             self._watches.open(call, body)
         except NokvError as error:
             call.fail(error)
+        except RecordDamaged as error:
+            call.fail(self._integrity.found_in_read(error))
 
     # ------------------------------------------------------------ sessions
 
@@ -719,6 +751,7 @@ class Service:
 
     def _make_digest(self, call: Call, body: MakeDigest) -> None:
         """Answer with a checkpoint's digest. At the leader, number 0 creates a new checkpoint."""
+        self._integrity.check_open()
         if body.number < 0:
             raise InvalidArgument(f"the checkpoint number must not be negative, got {body.number}")
         if body.number or not self._duties.active:
@@ -807,7 +840,8 @@ class Service:
             )
             for peer in status.peers
         )
-        problems = [self._store_problem, self.streaming.problem(), naming_nodes(status.problem)]
+        problems = [self._integrity.problem(), self._store_problem, self.streaming.problem()]
+        problems.append(naming_nodes(status.problem))
         if status.leads and not self._shard and self._admins.keyring.record.pending:
             problems.insert(0, "two admin secrets are valid until: nokv token rotate --finish")
         not_ready = self.not_ready()
@@ -845,6 +879,7 @@ class Service:
             is_removed=status.removed,
             incarnation=self._identity.incarnation,
             commands_per_s=self._commands_per_s,
+            health=self._integrity.health(),
             is_full=not_ready.startswith(NO_SPACE),
             warning="; ".join(filter(None, problems[:-1] if status.only_slow_disk else problems)),
         )

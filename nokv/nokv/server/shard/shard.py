@@ -32,7 +32,7 @@ from nokv.errors import (
     NotReady,
     SessionExpired,
 )
-from nokv.kv.errors import StoreBusy
+from nokv.kv.errors import StoreBusy, StoreDamaged
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.config import NodeConfig, reserve_warning
 from nokv.server.datadir import (
@@ -52,12 +52,15 @@ from nokv.server.net.own_node import OwnNode
 from nokv.server.net.revoked_file import RevokedFile
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
+from nokv.server.scan_process import ScanProcess
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.credential_reads import read_confirmed, read_tokens
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes
+from nokv.server.shard.failures import find_cause
 from nokv.server.shard.gc_requests import GcRequests
 from nokv.server.shard.hosted_shards import Hosting
+from nokv.server.shard.integrity import SCANNING, Integrity
 from nokv.server.shard.leader_duties import TICK_MS, LeaderDuties
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Membership, PeerNetwork, configured_members
@@ -68,12 +71,13 @@ from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.effects import DirectoryLeft
 from nokv.state.machine import StateMachine
 from nokv.types.commands import InitVolume
-from nokv.types.formats import STATE_FORMAT
+from nokv.types.formats import MAJORITY_FORMAT, STATE_FORMAT
 from nokv.types.locks import LockOutcome
 from nokv.types.shards import NODE_MAX, node_of
 from nokv.wire.address import format_address, parse_address
 from nokv.wire.rpc import RENEWAL_WAIT_S, SIGNER
 from nokv_replication import (
+    Condition,
     ConfigurationError,
     Group,
     GroupConfig,
@@ -114,6 +118,8 @@ def group_config(config: NodeConfig, node: int, shard: int) -> GroupConfig:
         log_keep_bytes=config.log.keep_bytes,
         image_bytes_per_second=config.images.bytes_per_second,
         image_log_bytes=config.images.log_bytes,
+        comparing_format=MAJORITY_FORMAT,
+        alerts_only=config.damage.alerts_only,
     )
     if not shard:
         return made
@@ -146,13 +152,15 @@ class Shard:
         shard: int = 0,
         on_hosted: Callable[[], None] = lambda: None,
         start_signer: Callable[[], None] = lambda: None,
+        is_lost: bool = False,
+        start_scan: Callable[[Path], ScanProcess] = ScanProcess,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """Open the data directory. Raises DataDirectoryError, ConfigError, StoreFailed, Fatal.
 
         `on_hosted` is called when the supervisor must start or stop another shard's process, and
-        `start_signer` when it must start the signer.
+        `start_signer` when it must start the signer. With `is_lost`, the state is not opened.
         """
         data_dir = Path(config.data_dir)
         self.config: Final = config
@@ -168,10 +176,8 @@ class Shard:
         configured, overriding = configured_members(self.identity, config)
         node = node_of(self.identity.node)
         self._current_tls = CurrentTls(config.tls, self.identity.cluster.cluster, node)
-        try:
-            self.kv: Final = LmdbKV(state_path(data_dir, shard))
-        except StoreBusy as error:
-            raise DataDirectoryError(f"{data_dir} is in use: {error}").passing() from error
+        self.integrity: Final = Integrity(config, shard, self._clock, start_scan)
+        self.kv: Final = self._open_store(is_lost=is_lost)
         self.port: Final = MachinePort(StateMachine(self.kv, self._keep_alive), self.kv)
         self._disk = OsDisk(log_path(data_dir, shard))
         peers = {node: member.peer for node, member in configured.items()}
@@ -199,6 +205,8 @@ class Shard:
                 needed_machine_format=lambda: self.port.machine.format,
                 on_role_change=self._role_changed,
                 free_bytes=lambda: self.free_bytes,
+                condition=self.integrity.condition | (Condition.LOST * is_lost),
+                on_outvoted=self.integrity.outvoted,
             )
         except ConfigurationError as error:
             raise ConfigError(str(error)) from error
@@ -210,6 +218,7 @@ class Shard:
             tls=self.tls is not None,
             new_numbers=range(1, 1 << 63 if shard else NODE_MAX + 1),
         )
+        self._watch_state()
         self.free_bytes = self._disk.free_bytes()
         """Bytes free for state and log: file system, free LMDB pages and log that may be dropped.
         """
@@ -220,7 +229,9 @@ class Shard:
         self.admins: Final = self._make_admins()
         self._use_keyring()
         self.service: Final = self._make_service()
-        self.driver: Final = Driver(self.group, self.network)
+        self.driver: Final = Driver(
+            self.group, self.network, find_cause=partial(find_cause, config, shard)
+        )
         self.rpc: Final = self._make_rpc()
         self.service.not_ready = self.not_ready
         if not shard:
@@ -242,6 +253,31 @@ class Shard:
         self._taking: set[asyncio.Task[None]] = set()
         self._rounds = 0
         self._timers: list[asyncio.TimerHandle] = []
+
+    def _open_store(self, *, is_lost: bool) -> LmdbKV:
+        data_dir = Path(self.config.data_dir)
+        try:
+            kv = LmdbKV(state_path(data_dir, self.number), is_lost=is_lost)
+        except StoreBusy as error:
+            raise DataDirectoryError(f"{data_dir} is in use: {error}").passing() from error
+        if not self.config.damage.alerts_only:
+            kv.check_head()
+        return kv
+
+    def _watch_state(self) -> None:
+        """Connect the checks of the state. Raises StoreDamaged if nobody can replace a lost one."""
+        integrity, reserve_bytes = self.integrity, self.config.disk.reserve_bytes
+        if Condition.LOST in self.group.condition:
+            known = {one.node for one in self.group.members if one.voter}
+            if (known or {one.node for one in self.identity.cluster.members}) == {
+                self.identity.node
+            }:
+                raise StoreDamaged(integrity.damage)
+        integrity.watch(self.group, self.port)
+        self.port.on_damage = integrity.found_in_image
+        self.port.keeps_old = lambda: (
+            bool(integrity.damage) and self._disk.free_bytes() >= 2 * reserve_bytes
+        )
 
     def _open_handoff_sender(self, data_dir: Path, start_signer: Callable[[], None]) -> None:
         """Pass connections on to the node's other processes."""
@@ -320,10 +356,12 @@ class Shard:
         machine = self.port.machine
         ages = SessionAges(machine.live_sessions())
         self.digests = Digests(self.port, self._channel_end, self.now_s)
-        self.backups = BackupImages(self.kv, node_of(self.identity.node), self.now_s)
+        self.digests.on_damage = self.integrity.found
+        self.backups = BackupImages(self.port.open_image, node_of(self.identity.node), self.now_s)
         self.watches = Watches(
             machine, lambda: self.port.between_entries, limits_of=self.tokens.limits_of
         )
+        self.watches.on_damage = self.integrity.found_in_read
         self.duties = LeaderDuties(
             machine=machine,
             ages=ages,
@@ -354,6 +392,7 @@ class Shard:
             backups=self.backups,
             watches=self.watches,
             gc=GcRequests(self.config.worker.grace_ms * 1_000_000, self.now_s),
+            integrity=self.integrity,
             shard=self.number,
             limits_of=self.tokens.limits_of,
             build=build_version(),
@@ -433,6 +472,10 @@ class Shard:
             return "stopping"
         if self._is_expired:
             return "its TLS certificate has expired: replace its files"
+        if doubt := self.integrity.not_ready():
+            return doubt
+        if self.integrity.is_starting and self.service.another_serves():
+            return SCANNING
         if self.service.gc.gone:
             return self.service.gc.gone
         if silence := self.service.silence():
@@ -471,6 +514,7 @@ class Shard:
     async def close(self) -> None:
         """Commit the state and close the data directory."""
         self._revoked.close()
+        self.integrity.close()
         await self.admins.close()
         self.admins.on_change = lambda: None
         await cancel_and_wait(*filter(None, (self._fetching, self._leaving)))
@@ -502,13 +546,16 @@ class Shard:
         was, self.role = self.role, role
         fields = {"role": role.name.lower(), "term": term, "was": was.name.lower()}
         log.info("role changes: %s", reason, extra={"fields": fields})
+        self._stop_leading()
+        if role == Role.LEADER:
+            self._loop.call_soon(self._confirm_leadership, term)
+
+    def _stop_leading(self) -> None:
         if self.duties.active:
             self.duties.step_down()
         self.service.streaming.step_down()
         self.service.recalls.step_down()
         self.service.lock_waits.fail_all(NotLeader("the leader is changing"))
-        if role == Role.LEADER:
-            self._loop.call_soon(self._confirm_leadership, term)
 
     def _confirm_leadership(self, term: int) -> None:
         def confirmed(outcome: ReadOutcome) -> None:
@@ -562,6 +609,7 @@ class Shard:
     def state_replaced(self) -> None:
         """Drop everything derived from the old state after an image was installed."""
         machine = self.port.machine
+        self.integrity.state_replaced()
         self.ages.reload(machine.live_sessions())
         self.service.lock_waits.fail_all(NotReady("this node installed a state image"))
         self.service.way_changes.restart()
@@ -597,6 +645,10 @@ class Shard:
         if self.stopping:
             return
         self._later(TICK_MS / 1000, self._tick)
+        self.integrity.tick(has_room=self.free_bytes >= self.config.disk.reserve_bytes)
+        if self.group.is_quarantined:
+            self._rest()
+            return
         if self.role == Role.LEADER and not self.duties.active:
             self._confirm_leadership(self.group.status().term)
         self._announce()
@@ -616,6 +668,14 @@ class Shard:
         waiting = self.duties.waits_for_time or graced or machine.has_backups()
         self.group.set_waiting(self.duties.active and waiting and not self.space.exhausted)
 
+    def _rest(self) -> None:
+        """End all work on the state, which a quarantined node must not even read."""
+        if self.duties.active:
+            self._stop_leading()
+        self.watches.end_all(NotReady("this node's state is damaged"))
+        self.backups.close_all()
+        self.service.streaming.tick()
+
     def _announce(self) -> None:
         if (news := self.service.news()) is not None:
             self.rpc.announce(news)
@@ -630,7 +690,8 @@ class Shard:
         elif self.port.machine.counters.newest_shard:
             if self._handoff is None:
                 self._open_handoff_receiver()
-            self.hosting.keep()
+            if not self.group.condition:
+                self.hosting.keep()
         status = self.group.status()
         self._measure_space(status)
         self.service.count_commands()
@@ -652,9 +713,9 @@ class Shard:
             self.kv.reader_check()
 
     async def _hand_over_if_removed(self) -> None:
-        """Step down if the node has left shard 0, without which it can admit no client."""
+        """Step down if the node lacks shard 0, without which it can admit no client."""
         with suppress(NokvError):
-            if await self._own_node.is_removed():
+            if await self._own_node.lacks_first_shard():
                 await self.membership.hand_over(HAND_OVER_S)
 
     def _keep_tls(self, status: Status) -> None:
@@ -711,6 +772,7 @@ class Shard:
 
     def fail(self, error: BaseException) -> None:
         """End the process, because its memory can no longer be trusted."""
+        error = find_cause(self.config, self.number, error)
         log.critical("the shard process stops: %s", error, exc_info=error)
         _exit_at_once(EXIT_FATAL)
 

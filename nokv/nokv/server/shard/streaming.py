@@ -63,7 +63,9 @@ class Streaming:
         self._machine = port.machine
         self._shard = shard
         self._now_s = now_s
-        self.images: Final = BackupImages(port.kv, 0, now_s)
+        self.images: Final = BackupImages(port.open_image, 0, now_s)
+        self._opening: tuple[Call, ImageOpened] | None = None
+        """A request whose image waits until the voters agree on its state."""
         self._is_shipping = False
         self._own_index = 0.0
         """The last entry that this node may have acknowledged; infinite while it leads."""
@@ -113,6 +115,7 @@ class Streaming:
     def tick(self) -> None:
         """Answer the worker's report if shipping is due, or if it has waited long enough."""
         self.images.tick()
+        self._release_image()
         now_s = self._now_s()
         if not self._serves():
             self._waiting.clear()  # the silence after a restore is no lag
@@ -239,7 +242,22 @@ class Streaming:
         self.images.close(0)
         self.images.reached(0, 0, lambda: None)
         state = machine.applied().index, machine.counters.wall_ns, machine.format
-        call.answer(ImageOpened(*state, self._newest_event(), origin.version if origin else 0))
+        opened = ImageOpened(*state, self._newest_event(), origin.version if origin else 0)
+        self._opening = call, opened
+        self._release_image()
+
+    def _release_image(self) -> None:
+        if self._opening is None:
+            return
+        call, opened = self._opening
+        if self._group.may_copy(opened.index):
+            call.answer(opened)
+        elif self._group.condition or not call.open:
+            self.images.close(0)
+            call.fail(NotReady("the voters have not confirmed this node's state"))
+        else:
+            return
+        self._opening = None
 
     def _newest_event(self) -> int:
         for key, _ in self._port.kv.scan(Family.EVENT, b"", b"\xff" * 9, reverse=True):

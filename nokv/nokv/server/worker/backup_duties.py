@@ -16,7 +16,7 @@ from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import BACKUPS
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
-from nokv.server.worker.garbage_collector import Node
+from nokv.server.worker.garbage_collector import Node, Second
 from nokv.server.worker.session_client import connect_to
 from nokv.types.commands import EndBackup
 from nokv.types.reads import BackupRow, BackupsReply, GetOrigin, ListBackups, OriginReply
@@ -39,8 +39,16 @@ class BackupKeeper:
     """Ends expired backups. A deposed leader's worker can also run this safely."""
 
     def __init__(
-        self, node: Node, store: ObjectStore, *, volume: str, cluster: str, grace_ns: int
+        self,
+        node: Node,
+        store: ObjectStore,
+        *,
+        volume: str,
+        cluster: str,
+        grace_ns: int,
+        second: Second | None = None,
     ) -> None:
+        self._second: Final = second
         self._node: Final = node
         self._store: Final = store
         self._volume: Final = volume
@@ -57,6 +65,8 @@ class BackupKeeper:
         reply = await self._node.read(ListBackups(), BackupsReply)
         if not reply.rows:
             return ()  # saves a listing of the bucket in the usual case
+        if any(self._may_end(row, reply.cluster_ns) for row in reply.rows):
+            adopted &= await _confirm(self._second, reply)
         gone = await stated(self._store, self._volume)
         last = max((row.slot for row in reply.rows if self._is_kept(row)), default=0)
         for row in reply.rows:
@@ -64,7 +74,7 @@ class BackupKeeper:
                 continue
             where = place_of_row(self._volume, row)
             if not row.ended_cluster_ns:
-                over = row.complete and row.until_cluster_ns <= reply.cluster_ns
+                over = self._may_end(row, reply.cluster_ns)
                 if scheduled and row.slot == last and self._is_kept(row):
                     continue
                 if over and not set(await marks_of(self._store, where)) - {self._cluster} - gone:
@@ -77,6 +87,10 @@ class BackupKeeper:
                 log.info("backup %s was deleted and its hold released", row.name)
         return reply.rows
 
+    @staticmethod
+    def _may_end(row: BackupRow, cluster_ns: int) -> bool:
+        return bool(row.ended_cluster_ns) or (row.complete and row.until_cluster_ns <= cluster_ns)
+
     def _is_kept(self, row: BackupRow) -> bool:
         """Return whether the backup is a complete scheduled one of this cluster."""
         scheduled = row.slot > 0 and row.cluster == self._cluster
@@ -86,6 +100,14 @@ class BackupKeeper:
         """Return whether this cluster has a backup for a slot, complete or in progress."""
         kept = (row for row in rows if row.complete or not row.ended_cluster_ns)
         return any(row.slot >= slot and row.cluster == self._cluster for row in kept)
+
+
+async def _confirm(second: Second | None, reply: BackupsReply) -> bool:
+    """Return whether a second replica knows the volume as adopted, if it has the same backups."""
+    if second is None:
+        return True
+    await second.confirm(ListBackups(), reply, lambda one: one.rows)
+    return (await second.read(GetOrigin(), OriginReply)).adopted
 
 
 async def check_own_backups(
@@ -117,19 +139,21 @@ async def check_own_backups(
         log.warning("this cluster does not hold the data of the backup in %s", where)
 
 
-async def release_unneeded(shard: Node, store: ObjectStore, volume: str, cluster: str) -> None:
+async def release_unneeded(
+    shard: Node, store: ObjectStore, volume: str, cluster: str, second: Second | None = None
+) -> None:
     """Release what a shard other than 0 holds for backups whose objects are deleted.
 
     An object of each backup names what it needs there (`hold_of`). It exists from before the backup
     is complete until shard 0 releases its own part.
     """
-    rows = (await shard.read(ListBackups(), BackupsReply)).rows
-    over = [row for row in rows if row.complete or row.ended_cluster_ns]
+    reply = await shard.read(ListBackups(), BackupsReply)
+    over = [row for row in reply.rows if row.complete or row.ended_cluster_ns]
     if not over:
         return
     # After the rows: these objects are written before a row is complete.
     needed = set(map(parse_hold, await names_of(store, f"{BACKUPS}{volume}/")))
-    adopted = (await shard.read(GetOrigin(), OriginReply)).adopted
+    adopted = await _confirm(second, reply) and (await shard.read(GetOrigin(), OriginReply)).adopted
     for row in over:
         if (row.cluster, row.backup) not in needed and (adopted or row.cluster == cluster):
             await shard.run(EndBackup(row.backup))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
@@ -78,7 +78,11 @@ class OwnNode(VersionedNode, Protocol):
 
 
 class Shipper:
-    """The continuous backup of the shard at `node`. `first` is shard 0 of the same node."""
+    """The continuous backup of the shard at `node`. `first` is shard 0 of the same node.
+
+    `confirm` raises an error unless another replica of shard 0 has the settings of a status, and
+    `check_intact` if the node's state is known to be damaged.
+    """
 
     def __init__(
         self,
@@ -88,12 +92,17 @@ class Shipper:
         cluster: ClusterFile,
         config: WorkerConfig,
         *,
+        confirm: Callable[[rpc.StreamStatus], Awaitable[None]],
+        check_intact: Callable[[], Awaitable[None]],
         shard: int,
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
     ) -> None:
         self._node = node
         self._first = first
+        self._confirm = confirm
+        self._check_intact = check_intact
+        self._confirmed: tuple[Switch, int] = Switch(), 0
         self._store = store
         self._cluster = cluster
         self._config = config
@@ -245,6 +254,9 @@ class Shipper:
 
     async def _follow(self, first: rpc.StreamStatus, state_format: int) -> None:
         """Take the settings from the status of shard 0."""
+        if (first.switch, first.keep_ns) != self._confirmed:
+            await self._confirm(first)
+            self._confirmed = first.switch, first.keep_ns
         if first.switch.number > self._switch.number:
             await self._forget()
             self._switch = first.switch
@@ -467,6 +479,7 @@ class Shipper:
             self._check_read = check_due
             if not self._is_image_wanted:
                 names = [*listing.superseded(self.since_ns), *self._finder.damaged]
+                await self._check_intact()
                 self._tending_problem = await remove(self._store, names)
                 for name in () if self._tending_problem else names:
                     listing.sizes.pop(name, None)

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from nokv.kv.digest import DIGEST_BYTES, combine, digest
+from nokv.kv.digest import DIGEST_BYTES, combine, digest, total_of
 from nokv.kv.errors import StoreFailed
 from nokv.kv.lmdb_store import LmdbReader, open_reader
+from nokv.kv.scan import CHANGED
 from nokv.server import checkpoint_channel
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -76,7 +77,7 @@ class Digester:
 
     async def _scan(self, made: checkpoint_channel.CheckpointMade, reader: LmdbReader) -> None:
         try:
-            families = await asyncio.to_thread(digest, reader)
+            families, seal = await asyncio.to_thread(digest, reader), reader.seal()
         except StoreFailed as error:
             self._missed(made.number, str(error))
             return
@@ -86,9 +87,9 @@ class Digester:
             family.name.lower(): value.to_bytes(DIGEST_BYTES, "big")
             for family, value in families.items()
         }
-        checkpoint_channel.send(
-            self._end, checkpoint_channel.CheckpointDigested(made.number, named, combine(families))
-        )
+        damage = CHANGED if seal.contradicts(total_of(families)) else ""
+        found = checkpoint_channel.CheckpointDigested(made.number, named, combine(families), damage)
+        checkpoint_channel.send(self._end, found)
 
     def _missed(self, number: int, reason: str) -> None:
         log.info("checkpoint %d gets no digest: %s", number, reason)

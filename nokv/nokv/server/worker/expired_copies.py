@@ -16,6 +16,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from nokv.client import AsyncClient
@@ -29,6 +30,7 @@ from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages
 from nokv.server.worker.expired_checkouts import renew_or_expire
+from nokv.server.worker.second_opinion import at_two_replicas
 from nokv.server.worker.unmerged_copies import end_copy
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
@@ -84,8 +86,14 @@ class PrivateCopies:
         If one cannot be removed, raise its error after the others.
         """
         async with self._connect() as fs:
-            ended = {one async for one in _ended(fs, RESERVED, await _labels(fs))}
+
+            async def find() -> set[_Found]:
+                return {one async for one in _ended(fs, RESERVED, await _labels(fs))}
+
+            ended = await find()
             due, self._ended, failure = ended & self._ended, ended, None
+            if due:
+                due.intersection_update(*await at_two_replicas(fs, find))
             # Copies go first, because their flags would protect the workspace.
             for one in sorted(due, key=lambda one: one.path, reverse=True):
                 try:
@@ -107,14 +115,22 @@ class PrivateCopies:
         Those of root remain: only the token's user and root can hold one there.
         """
         async with self._connect() as fs:
-            snapshots = await fs.snapshots.list(RESERVED)  # first, so that none has a newer token
-            labels = await _labels(fs)
-            for one in snapshots:
-                found = IN_PRIVATE.match(one.path)
-                if found and one.maker and labels is not None and found[1].decode() not in labels:
-                    with suppress(NotFound, NotEmpty):  # its private copy is removed first
-                        await fs.snapshots.delete(one.name)
-                        log.info("deleted snapshot %r, whose token has ended", one.name)
+            if names := await _snapshots_without_token(fs):
+                names.intersection_update(
+                    *await at_two_replicas(fs, partial(_snapshots_without_token, fs))
+                )
+            for name in sorted(names):
+                with suppress(NotFound, NotEmpty):  # its private copy is removed first
+                    await fs.snapshots.delete(name)
+                    log.info("deleted snapshot %r, whose token has ended", name)
+
+
+async def _snapshots_without_token(fs: AsyncClient) -> set[str]:
+    snapshots = await fs.snapshots.list(RESERVED)  # first, so that none has a newer token
+    if (labels := await _labels(fs)) is None:
+        return set()
+    private = ((one, IN_PRIVATE.match(one.path)) for one in snapshots if one.maker)
+    return {one.name for one, found in private if found and found[1].decode() not in labels}
 
 
 async def _labels(fs: AsyncClient) -> dict[str, bool] | None:

@@ -6,11 +6,14 @@
   before the listing begins: expired sessions stay expired, and unpublished uploads below the
   watermark are never published later. Objects of unknown sessions are ignored. Of the uploads
   that a token has published, it deletes the objects that the publish did not name.
+
+It acts only on what a second replica reports too.
 """
 
 from __future__ import annotations
 
 import logging
+from bisect import bisect_right
 from collections import deque
 from collections.abc import (
     AsyncGenerator,
@@ -27,7 +30,6 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from nokv.errors import InvalidArgument, ObjectStoreError
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX, ObjectInfo, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, session_prefix
-from nokv.paging import Pages
 from nokv.server.worker.settled_sessions import SettledSessions
 from nokv.state.ops.gc.collect_objects import HOLDS_ONLY
 from nokv.state.ops.maintenance import TOMBSTONE_NS
@@ -60,6 +62,7 @@ sixteenth of the grace period plus the pause between two sweeps."""
 UPLOAD_MAX: Final = (1 << 64) - 1
 
 V = TypeVar("V")
+R = TypeVar("R")
 
 
 class Node(Protocol):
@@ -71,6 +74,22 @@ class Node(Protocol):
 
     async def run(self, op: Op) -> Result:
         """Run an internal command."""
+        ...
+
+
+class Second(Protocol):
+    """Another replica of the node's shard (`second_opinion.py`)."""
+
+    async def read(self, request: Read, kind: type[V]) -> V:
+        """Run a linearizable read."""
+        ...
+
+    async def confirm(self, request: Read, first: V, part: Callable[[V], object]) -> V:
+        """Return the second answer to a read. Raise NokvError if a part of it differs."""
+        ...
+
+    def disagree(self) -> None:
+        """Note that it has not confirmed everything."""
         ...
 
 
@@ -109,6 +128,7 @@ class Collector:
         volume: str,
         shard: int = 0,
         grace_ns: int,
+        second: Second | None = None,
         pace: Callable[[int], Awaitable[None]] | None = None,
         check: Callable[[], Awaitable[None]] | None = None,
         retention: Callable[[], Retention] = Retention,
@@ -119,13 +139,14 @@ class Collector:
         `pace(rows)` waits until more rows may be collected after this many. `check()` runs right
         before each batch of deletions and raises an error if this cluster no longer owns the
         volume. `protect()` returns the only earlier states that continuous backup still needs, and
-        `retention()` its likely answer.
+        `retention()` its likely answer. Without `second`, it trusts the node.
         """
         self._retention = retention
         self._protect = protect
         self._pace = pace
         self._check = check
         self._node = node
+        self._second = second
         self._store = store
         self._volume = volume
         self._shard = shard
@@ -181,7 +202,7 @@ class Collector:
             page = await self._node.read(request, DropsReply)
             if page.drops and not await self._is_current(request.retention):
                 continue
-            collected = await self._delete_drops(page.drops)
+            collected = await self._delete_drops(await self._confirmed(request, page, _drops_of))
             if collected:
                 await self._remove(collected)
                 progress, idle = True, 0
@@ -194,6 +215,18 @@ class Collector:
                 return self.rows - before
             progress = progress and page.more
 
+    async def _confirmed(
+        self, request: Read, first: V, rows_of: Callable[[V], Sequence[R]]
+    ) -> list[R]:
+        """Return the rows of an answer that the second replica, at a later version, has too."""
+        rows = rows_of(first)
+        if not rows or self._second is None:
+            return list(rows)
+        theirs = set(rows_of(await self._second.read(request, type(first))))
+        if not theirs.issuperset(rows):
+            self._second.disagree()
+        return [row for row in rows if row in theirs]
+
     async def _is_current(self, retention: Retention) -> bool:
         """Return whether rows may end that were read with this retention.
 
@@ -203,11 +236,14 @@ class Collector:
 
     async def forget_pins(self) -> None:
         """Remove the records of deleted pins that no retained state has."""
-        kept = self._retention()
-        pages = Pages(lambda at: self._node.read(ListEndedPins(at, kept), EndedPinsReply), b"")
-        async for page in pages:
-            if page.pins and await self._is_current(kept):
-                await self._node.run(ForgetPins(page.pins))
+        kept, after, more = self._retention(), b"", True
+        while more:
+            request = ListEndedPins(after, kept)
+            page = await self._node.read(request, EndedPinsReply)
+            pins = await self._confirmed(request, page, lambda one: one.pins)
+            if pins and await self._is_current(kept):
+                await self._node.run(ForgetPins(tuple(pins)))
+            after, more = page.after, page.more
 
     async def _collect_history(self) -> None:
         """Remove the old chunk records that no reader needs and with which no object ends."""
@@ -215,8 +251,8 @@ class Collector:
         while more:
             request = GetDrops(self._history_after, DROPS_PAGE, self._grace_ns, history=True)
             page = await self._node.read(request, DropsReply)
-            if page.drops:
-                await self._remove([(drop.drop, drop.through) for drop in page.drops])
+            if drops := await self._confirmed(request, page, _drops_of):
+                await self._remove([(drop.drop, drop.through) for drop in drops])
             self._history_after, more = page.after, page.more
 
     async def _remove(self, rows: list[tuple[int, int]]) -> None:
@@ -295,7 +331,7 @@ class Collector:
         that session's objects until the grace period since then is over.
         """
         async for listed in self._sessions():
-            spans = self._unpublished(listed, 0, self._end_of(listed))
+            spans = _unpublished(self._node, listed, 0, self._end_of(listed))
             async for infos in self._listed(listed.session.session, spans):
                 for info in infos:
                     yield Orphan(info, listed.session)
@@ -353,10 +389,10 @@ class Collector:
         if swept >= end and not forget:
             return swept
         found = 0
-        spans = self._unpublished(listed, 0 if forget else swept, end)
+        spans = _unpublished(self._node, listed, 0 if forget else swept, end)
         async for infos in self._listed(session.session, spans):
             found += len(infos)
-            await self._delete_orphans(infos)
+            await self._delete_orphans(await self._abandoned(session.session, infos))
         may_have_named = session.token and not listed.is_empty
         is_checked = not may_have_named or await self._sweep_unnamed(session.session, end)
         if found or not is_checked:
@@ -365,6 +401,23 @@ class Collector:
             await self._node.run(Swept(session.session, cluster_ns, self._grace_ns))
             self.sessions += 1
         return end
+
+    async def _abandoned(self, session: int, infos: list[ObjectInfo]) -> list[ObjectInfo]:
+        """Return the objects whose uploads the second replica knows as abandoned too."""
+        if not infos or self._second is None:
+            return infos
+        uploads = [parse_name(info.name).upload for info in infos]
+        page = await self._second.read(ListSessions(session - 1, 1), SessionsReply)
+        spans: list[tuple[int, int]] = []
+        for theirs in (one for one in page.sessions if one.session == session):
+            end = min(uploads[-1] + 1, theirs.watermark if theirs.alive else UPLOAD_MAX)
+            listed = _Listed(theirs, page.above, page.cluster_ns, is_empty=False)
+            spans = [one async for one in _unpublished(self._second, listed, uploads[0], end)]
+        pairs = zip(infos, uploads, strict=True)
+        confirmed = [info for info, upload in pairs if _is_within(spans, upload)]
+        if len(confirmed) < len(infos):
+            self._second.disagree()
+        return confirmed
 
     async def _delete_orphans(self, infos: list[ObjectInfo]) -> bool:
         """Delete objects, and return whether all are gone."""
@@ -380,7 +433,9 @@ class Collector:
         An upload is published once, so no later command can name these objects.
         """
         request = ListNamed(session, 0, end - 1)
-        while uploads := (await self._node.read(request, NamedReply)).uploads:
+        while uploads := (page := await self._node.read(request, NamedReply)).uploads:
+            if await self._confirmed(request, page, lambda one: one.uploads) != list(uploads):
+                return False
             named = {
                 format_name(ObjectName(self._volume, self._shard, session, upload, *one[:3]))
                 for upload, row in uploads
@@ -391,31 +446,6 @@ class Collector:
                     return False
             await self._node.run(ForgetNamed(session, uploads[-1][0]))
         return True
-
-    async def _unpublished(
-        self, listed: _Listed, first: int, end: int
-    ) -> AsyncGenerator[tuple[int, int], None]:
-        """Yield the ranges [first, last] of unpublished uploads in [first, end).
-
-        Requests the rest of a long list of published uploads when it is needed. A later reply is
-        just as valid, because nothing below `end` can be published any more.
-        """
-        if listed.is_empty:
-            return
-        session, above = listed.session, listed.above
-        ranges = session.consumed
-        while True:
-            through = min(end, above + 1) if above else end
-            for span in gaps(ranges, first, through):
-                yield span
-            if through == end:
-                return
-            first = max(first, through)
-            request = ListSessions(session.session, 1, first - 1)
-            page = await self._node.read(request, SessionsReply)
-            if not page.sessions or page.sessions[0].session != session.session:
-                return  # another worker removed the session after finding none of its objects
-            ranges, above = page.sessions[0].consumed, page.above
 
     async def _listed(
         self, session: int, spans: AsyncGenerator[tuple[int, int], None]
@@ -447,6 +477,41 @@ class Collector:
                 if not page.more:
                     return
                 after = page.objects[-1].name
+
+
+async def _unpublished(
+    node: Node | Second, listed: _Listed, first: int, end: int
+) -> AsyncGenerator[tuple[int, int], None]:
+    """Yield the ranges [first, last] of unpublished uploads in [first, end).
+
+    Requests the rest of a long list of published uploads when it is needed. A later reply is
+    just as valid, because nothing below `end` can be published any more.
+    """
+    if listed.is_empty:
+        return
+    session, above = listed.session, listed.above
+    ranges = session.consumed
+    while True:
+        through = min(end, above + 1) if above else end
+        for span in gaps(ranges, first, through):
+            yield span
+        if through == end:
+            return
+        first = max(first, through)
+        request = ListSessions(session.session, 1, first - 1)
+        page = await node.read(request, SessionsReply)
+        if not page.sessions or page.sessions[0].session != session.session:
+            return  # another worker removed the session after finding none of its objects
+        ranges, above = page.sessions[0].consumed, page.above
+
+
+def _is_within(spans: list[tuple[int, int]], upload: int) -> bool:
+    at = bisect_right(spans, upload, key=lambda span: span[0])
+    return at > 0 and upload <= spans[at - 1][1]
+
+
+def _drops_of(page: DropsReply) -> Sequence[DropReply]:
+    return page.drops
 
 
 async def _spans(uploads: Iterable[int]) -> AsyncGenerator[tuple[int, int], None]:

@@ -2,7 +2,7 @@
 
 It connects to its own node like any client, with the admin secret. Only the leader's worker does
 the work. The worker of a deposed leader can do no harm, because it deletes only objects that
-nothing can need again (state/DESIGN.md).
+nothing can need again (state/DESIGN.md). A second replica confirms each deletion.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import random
 import signal
-import ssl
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -36,7 +36,6 @@ from nokv.errors import (
     NotReady,
     NotSupported,
     ObjectStoreError,
-    Unavailable,
 )
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import Outcomes
@@ -46,7 +45,6 @@ from nokv.server import checkpoint_channel, logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import CLAIMED_FILE, NodeFile, read_identity, state_path
 from nokv.server.keyring import read_keyring
-from nokv.server.net.own_node import worker_hello
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.tls import CurrentTls
 from nokv.server.worker.backup_duties import (
@@ -61,10 +59,11 @@ from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
 from nokv.server.worker.inline_mover import InlineMover
 from nokv.server.worker.learner_promotion import finish_joining
+from nokv.server.worker.node_client import Context, NodeClient
 from nokv.server.worker.pack_rewriter import Connect, PackRewriter
+from nokv.server.worker.second_opinion import SecondOpinion
 from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
-from nokv.types.commands import Op
 from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
 from nokv.types.reads import (
     GetOrigin,
@@ -72,33 +71,17 @@ from nokv.types.reads import (
     GetVolume,
     OriginReply,
     PendingReply,
-    Read,
-    ReadValue,
     VolumeReply,
 )
-from nokv.types.results import Result
 from nokv.types.shards import ListPlaced, PlacedReply
-from nokv.types.values import Caller
-from nokv.wire.codec import expect
-from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
-    Consistency,
     GcOrders,
-    Query,
-    QueryReply,
     ReportGc,
     ReportStore,
-    RequestBody,
-    ResponseBody,
-    Status,
-    StatusReply,
 )
-from nokv.wire.sessionless import proposal, result_of
 
 log = logging.getLogger("nokv.worker")
 
-CALL_S: Final = 10.0
-"""Deadline of one call to the node."""
 STALE_PERIOD_S: Final = 3600.0
 WRONG_VOLUME_S: Final = 10.0
 """Pause before a store that belongs to another volume is checked again."""
@@ -119,64 +102,6 @@ KEY_STALE_MS: Final = 10_000
 """Allowed age of the KMS key, so that a stopping leader can ship without a majority."""
 _MS: Final = 1_000_000
 
-V = TypeVar("V")
-Context = Callable[[], ssl.SSLContext | None]
-"""Returns the TLS context for a new connection; None without TLS."""
-
-
-class NodeClient:
-    """The worker's connection to its own node, opened again when it was lost."""
-
-    def __init__(
-        self, config: NodeConfig, identity: NodeFile, tls: Context = lambda: None, shard: int = 0
-    ) -> None:
-        self._address = config.rpc.listen
-        self._shard = shard
-        self._tls = tls
-        self._hello = partial(worker_hello, config, identity, f"worker {identity.node}")
-        self._connection: RpcConnection | None = None
-
-    async def call(self, body: RequestBody) -> ResponseBody:
-        """Send one request. Raises any typed error."""
-        if self._connection is None or self._connection.closed:
-            self._connection = await RpcConnection.connect(
-                self._address, self._hello(), shard=self._shard, tls=self._tls()
-            )
-        return await self._connection.call(body, timeout_s=CALL_S)
-
-    async def status(self) -> StatusReply:
-        """Return the node's status."""
-        return expect(await self.call(Status()), StatusReply)
-
-    async def leads(self) -> bool:
-        """Return whether the node leads."""
-        return (await self.status()).role == "leader"
-
-    async def read(self, request: Read, kind: type[V], max_stale_ms: int = 0) -> V:
-        """Read the current state; linearizably, unless it may be stale."""
-        consistency = Consistency.BOUNDED if max_stale_ms else Consistency.LINEARIZABLE
-        reply = await self.call(Query(Caller(), request, consistency, max_stale_ms))
-        assert isinstance(reply, QueryReply), reply
-        value: ReadValue = reply.value
-        if not isinstance(value, kind):
-            raise Unavailable(f"the node answered {type(request).__name__} with {value!r:.100}")
-        return value
-
-    async def version(self) -> int:
-        """Return the version of the state, by a linearizable read."""
-        reply = await self.call(Query(Caller(), GetPending()))
-        assert isinstance(reply, QueryReply), reply
-        return reply.version
-
-    async def run(self, op: Op) -> Result:
-        """Run an internal command and return its result. Raises the command's error."""
-        return result_of(await self.call(proposal(op)))
-
-    async def close(self) -> None:
-        """Close the connection."""
-        if self._connection is not None:
-            await self._connection.close()
-
 
 class Worker:
     """The work of one worker process for one shard, on the running event loop."""
@@ -193,7 +118,10 @@ class Worker:
         now_s: Callable[[], float] = time.monotonic,
         wall_ns: Callable[[], int] = time.time_ns,
         connect: Connect | None = None,
+        rng: random.Random | None = None,
     ) -> None:
+        connect = connect or partial(connect_to, config, identity)
+        self._rng = rng or random.Random()
         self._outcomes = outcomes or Outcomes()
         """Of the attempts on the store, whose retries delay an error for a minute."""
         self._now_s = now_s
@@ -206,12 +134,16 @@ class Worker:
         self.client: Final = NodeClient(config, identity, self._tls, shard)
         self.first: Final = NodeClient(config, identity, tls) if shard else self.client
         """The connection to shard 0."""
+        self.second: Final = self._second_opinion(self.client, shard)
+        self._second_of_first = self._second_opinion(self.first, 0) if shard else self.second
         self.shipper: Final = Shipper(
             self.client,
             self.first,
             store,
             identity.cluster,
             config.worker,
+            confirm=self._second_of_first.confirm_stream,
+            check_intact=self.second.check_own,
             shard=shard,
             now_s=now_s,
             wall_ns=wall_ns,
@@ -227,14 +159,15 @@ class Worker:
             shard=shard,
             grace_ns=config.worker.grace_ms * _MS,
             pace=self._pace,
-            check=self._check_mine,
+            second=self.second,
+            check=self._check_deletion,
             retention=self.shipper.retention,
             protect=self.shipper.protect,
         )
         self.rewriter: Final = PackRewriter(
             self.client,
             shard,
-            connect or partial(connect_to, config, identity),
+            connect,
             config.worker,
             now_s=now_s,
             pace=self._pace,
@@ -243,12 +176,12 @@ class Worker:
         self.mover: Final = InlineMover(
             self.client,
             shard,
-            connect or partial(connect_to, config, identity),
+            connect,
             identity.cluster.volume.inline_max,
             now_s=now_s,
             pace=self._pace,
         )
-        self._copies = PrivateCopies(partial(connect_to, config, identity))
+        self._copies = PrivateCopies(connect)
         self._busy = False
         """Whether clients are sending commands to the node."""
         self._paced_s = 0.0
@@ -276,6 +209,15 @@ class Worker:
         self._started_s: Final = self._now_s()
         self._seen_node = False
         """Whether the node has answered at least once."""
+
+    def _second_opinion(self, own: NodeClient, shard: int) -> SecondOpinion:
+        connect = partial(NodeClient, self.config, self.identity, self._tls, shard)
+        return SecondOpinion(own, connect, self._now_s)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        for one in (self.client, self.first, self.second, self._second_of_first):
+            await one.close()
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -359,11 +301,12 @@ class Worker:
         cluster = self.identity.cluster
         if not (await self.client.read(GetOrigin(), OriginReply)).ready:
             raise NotReady("the restored volume does not serve yet")
-        epoch = (await self.client.read(GetVolume(), VolumeReply)).owner_epoch
+        volume = await self.client.read(GetVolume(), VolumeReply)
         try:
             await check_own_backups(self.client, self.store, cluster.volume.volume, cluster.cluster)
-            await check_first_start(self.store, cluster.cluster, epoch)
+            await check_first_start(self.store, cluster.cluster, volume.owner_epoch)
         except ForeignVolume as error:
+            await self.second.confirm(GetVolume(), volume, lambda one: one.owner_epoch)
             log.error("%s; nothing is collected, and writes are refused", error)
             self._lost = error.message
         else:
@@ -414,6 +357,12 @@ class Worker:
         cluster = self.identity.cluster
         await check_not_gone(self.store, cluster.volume.volume, cluster.cluster)
 
+    async def _check_deletion(self) -> None:
+        """Raise an error unless two replicas know that only this cluster needs the objects."""
+        await self._check_mine()
+        if not (await self.second.read(GetOrigin(), OriginReply)).adopted:
+            raise NotPermitted("another node says that the restored volume is not adopted")
+
     async def _repeat(
         self, name: str, interval_ms: int, work: Callable[[], Awaitable[None]]
     ) -> None:
@@ -456,6 +405,7 @@ class Worker:
             volume=self.identity.cluster.volume.volume,
             cluster=self.identity.cluster.cluster,
             grace_ns=self.config.worker.grace_ms * _MS,
+            second=self.second,
         )
         schedule = self.config.backup
         rows = await keeper.maintain(
@@ -473,6 +423,8 @@ class Worker:
         if self._gone or not ((await self.shipper.check()).number or origin.restored):
             return
         found = await self.client.read(ListPlaced(), PlacedReply)
+        await self.second.confirm(GetOrigin(), origin, lambda one: one.adopted)
+        await self.second.confirm(ListPlaced(), found, lambda one: (one.newest, one.shards))
         ended = set(range(1, found.newest + 1)) - {one.number for one in found.shards}
         switch = await self.shipper.check(flush=ended != self._ended_shards.keys())
         now_ns, own = (await self.client.status()).wall_ns, self.identity.cluster
@@ -497,13 +449,14 @@ class Worker:
     async def _release(self) -> None:
         """Release what this shard holds for backups that shard 0 has deleted."""
         cluster = self.identity.cluster
-        await release_unneeded(self.client, self.store, cluster.volume.volume, cluster.cluster)
+        volume = cluster.volume.volume
+        await release_unneeded(self.client, self.store, volume, cluster.cluster, self.second)
 
     async def _shards(self) -> None:
         cluster = self.identity.cluster
         secret = read_keyring(self.config.data_dir, self.identity).current
-        reach = reach_from(self.config.rpc.listen, cluster.cluster, secret, self._tls())
-        await ShardKeeper(self.client, self.store, cluster.volume.volume, reach).keep()
+        reach = reach_from(self.config.rpc.listen, cluster.cluster, secret, self._tls(), self._rng)
+        await ShardKeeper(self.client, self.store, cluster.volume.volume, reach, self.second).keep()
 
     async def _store_epoch(self) -> None:
         """Record a restored cluster's owner epoch in the bucket, for clusters restored later."""
@@ -581,10 +534,13 @@ class Worker:
                     problem = reported
                 stop = self._lost or self.shipper.lost or self._gone
                 totals = msgspec.structs.replace(self.collector.totals(), packs=self.rewriter.packs)
-                reply = await self.client.call(ReportGc(totals, *self._run, stop))
+                report = ReportGc(totals, *self._run, stop, self.second.waiting_s)
+                reply = await self.client.call(report)
                 assert isinstance(reply, GcOrders), reply
                 last_logged = ""
                 self._busy = reply.busy
+                if not reply.leads:
+                    self.second.stop_waiting()
                 order = (reply.office, reply.run)
                 if running is not None and running.done():
                     running.result()
@@ -683,8 +639,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     for digester in digesters:
         await digester.stop()
     for worker in workers:
-        await worker.client.close()
-        await worker.first.close()
+        await worker.close()
     await first.close()
     await store.close()
     failure = results[0]

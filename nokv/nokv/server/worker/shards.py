@@ -9,6 +9,7 @@ left of a removed shard.
 from __future__ import annotations
 
 import logging
+import random
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -21,7 +22,7 @@ from nokv.client.shard_placement import adding_at
 from nokv.errors import DeadlineExceeded, NokvError, NotFound, NotSupported, Unavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import shard_prefix, volume_prefix
-from nokv.server.worker.garbage_collector import Node
+from nokv.server.worker.garbage_collector import Node, Second
 from nokv.types.commands import Op
 from nokv.types.moments import GetHistorySetting, HistorySetting, SetHistory
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read
@@ -55,7 +56,15 @@ Reach = Callable[[ListedShard], AbstractAsyncContextManager[Node]]
 class ShardKeeper:
     """Finishes half-done placing, and ends removed shards."""
 
-    def __init__(self, node: Node, store: ObjectStore, volume: str, reach: Reach) -> None:
+    def __init__(
+        self,
+        node: Node,
+        store: ObjectStore,
+        volume: str,
+        reach: Reach,
+        second: Second | None = None,
+    ) -> None:
+        self._second = second
         self._node = node
         self._store = store
         self._volume = volume
@@ -64,6 +73,8 @@ class ShardKeeper:
     async def keep(self) -> None:
         """Do one round. Raises an error of a shard after all others had their turn."""
         found = await self._node.read(ListPlaced(), PlacedReply)
+        if self._second is not None and any(one.ending for one in found.shards):
+            await self._second.confirm(ListPlaced(), found, lambda one: one.shards)
         failed: NokvError | None = None
         for shard in found.shards:
             entries = [one for one in found.placed if one.shard == shard.number]
@@ -144,7 +155,9 @@ class _Leader:
         return result_of(await self._router.call_leader(proposal(op), CALL_S))
 
 
-def reach_from(address: str, cluster: str, secret: str, tls: ssl.SSLContext | None) -> Reach:
+def reach_from(
+    address: str, cluster: str, secret: str, tls: ssl.SSLContext | None, rng: random.Random
+) -> Reach:
     """Return how to reach the leader of a shard, beginning with the node at `address`."""
 
     @asynccontextmanager
@@ -153,6 +166,7 @@ def reach_from(address: str, cluster: str, secret: str, tls: ssl.SSLContext | No
             [address, *(member.rpc for member in shard.members)],
             cluster=cluster,
             agent="worker",
+            rng=rng,
             tls=tls,
             token=secret.encode(),
             shard=shard.number,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from nokv.client.paths import decode_name
 from nokv.client.reserved import DRAFT, SCRATCH
 from nokv.client.versions.snapshots import differs, send_snapshot, temporary_snapshot
 from nokv.errors import Immutable, NotFound, NotPermitted, PermissionDenied, ResultTooLarge
+from nokv.server.worker.second_opinion import at_two_replicas
 from nokv.types.commands import RemoveTree
 from nokv.types.merges import BASE_PREFIX
 from nokv.types.runs import START_PREFIX
@@ -29,7 +31,7 @@ async def end_copy(fs: AsyncClient, path: str, parent: At, name: bytes, view: in
     """Remove or trash the copy at `path`, which has this parent, name and view."""
     is_scratch = any(one.fullmatch(decode_name(name)) for one in (DRAFT, SCRATCH))
     there = replace(parent, path=(name,), follow=False)
-    if not is_scratch and await _has_work(fs, path, there, view):
+    if not is_scratch and any(await at_two_replicas(fs, partial(_has_work, fs, path, there, view))):
         owner = await fs.lstat(path.rpartition("/")[0])
         for caller in Caller(owner.uid, owner.gid), Caller():  # a token sees only its own entries
             # The trash takes no flagged files, and no huge number of workspaces.

@@ -63,12 +63,17 @@ class StoreFailed(Exception):
 class StoreDamaged(StoreFailed):
     """This copy of the state has lost or changed data, so a restart does not help.
 
-    The message says what is wrong and what the operator should do.
+    `what` says what is wrong.
     """
 
     def __init__(self, what: str, code: int = errno.EIO) -> None:
         super().__init__(
-            f"{what}: this node's state is damaged. Keep the directory, and the node stopped; the"
-            " others go on while they are a majority (nokv member --help)",
+            f"{what}: this node's state is damaged. Keep the directory. If there are other members,"
+            " they repair it (nokv member --help); otherwise restore a backup",
             code,
         )
+        self.what = what
+
+
+class RecordDamaged(StoreDamaged):
+    """A stored record does not decode. After a read, the store itself can still be used."""

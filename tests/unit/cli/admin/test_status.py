@@ -115,7 +115,7 @@ def test_a_full_disk_is_shown_of_a_node_that_is_not_ready(reason: str) -> None:
     seen = answered(3)
     full = msgspec.structs.replace(seen.status, reserve_bytes=32 << 20)
     seen = seen._replace(status=full, trouble=reason)
-    *_, free, state = _row(seen)
+    *_, free, _, state = _row(seen)
     assert (free, state.count("no space")) == ("0 B", 1)
     assert [one.level for one in _disks([seen])] == ["failure"]
 
@@ -138,7 +138,7 @@ def test_a_node_that_is_not_ready_is_no_success() -> None:
     (disks,) = _disks(seen)
     assert (disks.level, disks.text) == ("ok", "enough free space on 2 of 3 nodes, others unknown")
     assert _row(seen[0])[-1] == "ready"
-    assert _row(seen[2])[-2:] == ("?", f"not ready: {seen[2].trouble}")
+    assert _row(seen[2])[-3:] == ("?", "-", f"not ready: {seen[2].trouble}")
 
 
 def test_old_backups_are_told_of_where_a_schedule_is_known() -> None:

@@ -73,8 +73,8 @@ class Node:
     def __init__(self, state_format: int = STATE_FORMAT) -> None:
         self.shard, self.now_s = Shard(state_format=state_format), 0.0
         self.log: list[tuple[bytes, Callable[[Outcome], None]]] = []
-        self.group = mock.Mock(propose=lambda *proposal: self.log.append(proposal))
-        others = "admins", "ages", "digests", "backups", "watches", "build", "wall_ns"
+        self.group = mock.Mock(is_quarantined=False, propose=lambda *one: self.log.append(one))
+        others = "integrity", "admins", "ages", "digests", "backups", "watches", "build", "wall_ns"
         self.service: Any = Service(
             group=self.group,
             port=mock.Mock(machine=self.shard.machine, origin=None),

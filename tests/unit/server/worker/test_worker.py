@@ -318,6 +318,7 @@ def test_nothing_is_collected_before_the_backups_were_compared(tmp_path: Path) -
     store = FaultyStore(MemoryStore())
     worker, shard = make_worker(tmp_path, store), LocalShard()
     worker.client.read, worker.client.version = shard.read, shard.version  # type: ignore[method-assign]
+    worker.second.read = shard.read
     cluster = worker.identity.cluster
 
     async def main() -> None:
@@ -339,7 +340,7 @@ def test_a_state_that_is_not_from_the_first_start_is_refused(tmp_path: Path) -> 
 
     def verdict() -> str | None:
         worker = Worker(first.config, first.identity, store)
-        worker.client.read = shard.read  # type: ignore[method-assign]
+        worker.client.read = worker.second.read = shard.read  # type: ignore[method-assign]
         asyncio.run(worker._look_lost())
         return worker._lost
 

@@ -29,7 +29,7 @@ from nokv.errors import (
     Overloaded,
     Stale,
 )
-from nokv.kv.errors import StoreDamaged, StoreFailed
+from nokv.kv.errors import RecordDamaged, StoreFailed
 from nokv.server.net.fair_share import Shares
 from nokv.server.net.rpc import Call, Connection
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
@@ -107,7 +107,7 @@ def _decode(data: bytes) -> EventRecord:
     try:
         return decode_events(data)
     except msgspec.DecodeError as error:
-        raise StoreDamaged(f"a stored record of events does not decode ({error})") from error
+        raise RecordDamaged(f"a stored record of events does not decode ({error})") from error
 
 
 def _unknown_before(cursor: int, since: int) -> CursorTooOld:
@@ -222,6 +222,8 @@ class Watches:
         self._of_token = Counter[int]()
         self.shares: Shares | None = None
         """Decides when the watches of tokens may catch up."""
+        self.on_damage: Callable[[RecordDamaged], NokvError] = lambda error: Internal(str(error))
+        """Returns the error that ends the watches."""
         self._loop = asyncio.get_running_loop()
         self._all: dict[Watch, None] = {}
         self._groups: dict[Scope, _Group] = {}
@@ -516,6 +518,9 @@ class Watches:
                 left_bytes -= (1 + self._roots.looks - looks) * LOOK_BYTES
                 if left_bytes <= 0:
                     break
+        except RecordDamaged as error:
+            self.end_all(self.on_damage(error))
+            return
         except (StoreFailed, MemoryError, AssertionError):
             raise
         except Exception as error:
