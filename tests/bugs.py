@@ -17,7 +17,7 @@ from tests.linearizability.test_workloads import BUGS as CAMPAIGN
 from tests.machine.bugs import BUGS as STATE
 from tests.schedules.bugs import BUGS as MOUNT
 from tests.simulation.bugs import BUGS as REPLICATION
-from tests.simulation.whole.bugs import BUGS as CLUSTER
+from tests.simulation.whole.bugs import NAMES as CLUSTER
 from tests.tokens.bugs import BUGS as TOKENS
 
 LAYERS: dict[str, Collection[str]] = {

@@ -1,8 +1,6 @@
-"""Programs whose schedules all run in `make test`, and random ones."""
+"""Programs whose schedules all run in the tests."""
 
 from __future__ import annotations
-
-import random
 
 from tests.schedules.explore import Case
 
@@ -38,6 +36,12 @@ CASES = {
     "append again while the mount publishes": Case(
         (("A", "open f append; append aa; append bb; close"), ("B", "open f; read; close"))
     ),
+    "write and append": Case(
+        (("A", "open f; write aa; write bb; close"), ("B", "open f append; append cc; close"))
+    ),
+    "write and append to a new file": Case(
+        (("A", "open n create; append aa; close"), ("B", "open n create; write bb; close"))
+    ),
     "count on three descriptors": Case(
         (("A", "open f; count"), ("B", "open f; count")), before=(("A", "open f; count; close"),)
     ),
@@ -52,6 +56,9 @@ CASES = {
         (("A", "open n create; append aa; close"), ("B", "open n create; append bb; close"))
     ),
     "delete an open file": Case((("A", "open f; write aa; sync; close"), ("B", "unlink f"))),
+    "a program fails while it holds a lock": Case(
+        (("A", "open f; lock; unlink missing"), ("B", "open f; lock; close"))
+    ),
     "a mount dies": Case(
         (("A", "open f; write aa; sync; write bb"), ("B", "open f; read; close")),
         faults=("die", "expire"),
@@ -78,25 +85,3 @@ for reader in "AB":
             (*once, ("B", "repack f")), TWO, is_packed=True
         ),
     }
-
-APPENDS = ("append", "append", "read", "sync", "later", "truncate", "lock")
-WRITES = ("write", "write", "read", "sync", "later", "lock")
-NAMES = ("rename g f", "unlink f", "rename f h; rename g f", "rename f h; open f create; append zz")
-
-
-def random_case(rng: random.Random) -> Case:
-    """Return three short programs on two files."""
-    verbs = rng.choice((APPENDS, WRITES))
-    words = iter("abcdefghijklmnopqrstuvwxy")
-    programs = []
-    for mount in "AAB":
-        how = rng.choice(("", " append", " truncate")) if verbs is APPENDS else ""
-        steps = [f"open f{how}"]
-        for verb in rng.choices(verbs, k=rng.randint(1, 3)):
-            needs_word = verb in {"append", "write"}
-            steps.append(f"{verb} {next(words) * 2}" if needs_word else verb)
-        programs.append((mount, "; ".join([*steps, "close"])))
-    faults = rng.choice(((), (), ("lose",), ("end", "expire"), ("die", "expire")))
-    if rng.random() < 0.3 and "die" not in faults:
-        programs[rng.randrange(3)] = rng.choice("AB"), rng.choice(NAMES)
-    return Case(tuple(programs), TWO, (*KNOWN, ("B", "open f; read; close")), faults)

@@ -233,4 +233,14 @@ def run(main: Coroutine[Any, Any, None], controller: Callable[[], bool]) -> None
         mock.patch.multiple(time, **clocks),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
-        runner.run(main)
+        try:
+            runner.run(main)
+        finally:
+            loop.clock.controller = _cancel_tasks
+
+
+def _cancel_tasks() -> bool:
+    """Cancel the remaining tasks again, because their cleanup may wait for a dead mount."""
+    for task in asyncio.all_tasks():
+        task.cancel()
+    return True

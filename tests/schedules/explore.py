@@ -28,6 +28,9 @@ from nokv.wire.rpc import Propose, Query
 WAIT_S = 1060.0
 """When programs that still wait never end, in event loop time."""
 
+SLOW, SLOW_STEPS = 0.25, (12, 60)
+"""In a random schedule, faults and this share of the other options wait for up to so many steps."""
+
 START = Moment(0, 0)
 
 
@@ -125,6 +128,8 @@ class Schedule:
         self._faults = list(case.faults)
         self._ended = asyncio.Event()
         self._turns: dict[str, tuple[int, asyncio.Future[None]]] = {}
+        self._due: dict[str, float] = {}
+        """With `rng`: the step at which each option should happen."""
         self._programs: list[tuple[int, asyncio.Task[int]]] = []
 
     def run(self) -> None:
@@ -199,13 +204,26 @@ class Schedule:
         if depth == len(self._path):
             covered = self._path[-1].after() if self._path else {}
             if self._rng is not None:
-                options = dict(self._rng.sample(list(options.items()), len(options)))
+                options = self._in_random_order(options, self._rng)
             choice = Choice(options, covered)
             if not choice.choose():
                 return ""
             self._path.append(choice)
         assert self._path[depth].options.keys() == options.keys(), "a schedule does not repeat"
         return self._path[depth].chosen
+
+    def _in_random_order(self, options: dict[str, Step], rng: random.Random) -> dict[str, Step]:
+        """Sort the options by a delay that each one draws when it appears.
+
+        A new draw in each step would hardly ever delay a request for long, or put a fault late.
+        """
+        now = len(self.names)
+        self._due = {name: due for name, due in self._due.items() if name in options}
+        for name in options:
+            if name not in self._due:
+                is_slow = name in self._case.faults or rng.random() < SLOW
+                self._due[name] = now + rng.uniform(0, rng.choice(SLOW_STEPS) if is_slow else 2)
+        return {name: options[name] for name in sorted(options, key=self._due.__getitem__)}
 
     async def _turn(self, mount: int, number: int, step: str) -> None:
         """Wait until a program may take its next step."""

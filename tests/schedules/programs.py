@@ -1,8 +1,8 @@
 """Programs of two mounts, and what they did: the history that `promises` judges.
 
 A program is a text such as `open f append; append aa; close`. Files consist of words of two equal
-letters, or are a number. `write` replaces the first word, so it is for files that have no other.
-`fill` adds filler behind that word, which reads leave out.
+letters, or are a number. `write` replaces the first word, and `append` adds one.
+`fill` adds filler, which reads leave out, so it is for files of one word that nobody appends to.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import errno
 import os
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tests.schedules import moves
@@ -41,8 +42,7 @@ class Change:
     begun: Moment
     put: str | int
     """What was written, or the inode of a name; empty or 0 for a removal."""
-    clears: bool = True
-    """Whether it replaced everything before."""
+    is_append: bool = False
     done: Moment = NEVER
     """When programs of the same mount had to see it."""
     stored: Moment = NEVER
@@ -111,6 +111,14 @@ class Kernel:
     async def _drop(self, node: int) -> None:
         async with self._locks.setdefault(node, asyncio.Lock()):
             self._pages.pop(node, None)
+
+    def exists(self, inode: int) -> bool:
+        """Return whether an inode still has a name in the cluster."""
+        try:
+            self._cluster.state.machine.read(Caller(), GetAttr(At(inode=inode)))
+        except Stale:
+            return False
+        return True
 
     def inode_at(self, name: str) -> int:
         """Return the inode that a name has in the cluster."""
@@ -185,6 +193,7 @@ class Program:
         self._who = Who(0, 0, number)
         self._lock = Lock(LockKind.RECORD, number)
         self._inode = self._node = self._handle = self._flags = 0
+        self._is_open = False
         self._begun = self._since = NEVER
         self._unstored: list[Change] = []
 
@@ -198,11 +207,21 @@ class Program:
                 await getattr(self, verb)(*words)
                 self._history.end(self._number)
         except OSError as error:
+            await self._exit()
             return error.errno or errno.EIO
         return 0
 
-    def _begin(self, of: int | str, put: str | int, *, clears: bool = True) -> Change:
-        change = Change(of, self._mount, self._begun, put, clears)
+    async def _exit(self) -> None:
+        """Close the file after an error, so that its locks become free."""
+        for one in self._unstored:  # the error may report their loss
+            one.done = NEVER
+        self._unstored.clear()
+        if self._is_open:
+            with suppress(OSError):
+                await self.close()
+
+    def _begin(self, of: int | str, put: str | int, *, is_append: bool = False) -> Change:
+        change = Change(of, self._mount, self._begun, put, is_append)
         self._history.changes.append(change)
         return change
 
@@ -230,6 +249,7 @@ class Program:
             self._saw(look)
             raise
         self._node, self._handle, self._flags = opened
+        self._is_open = True
         look.saw = self._inode = self._kernel.fs.nodes.get(self._node).inode
         self._saw(look)
         if change is not None:
@@ -252,7 +272,7 @@ class Program:
         return text
 
     async def write(self, word: str, *, append: bool = False) -> None:
-        change = self._begin(self._inode, word, clears=not append)
+        change = self._begin(self._inode, word, is_append=append)
         await self._kernel.write(self._node, self._handle, word.encode(), append=append)
         self._done(change)
 
@@ -274,7 +294,7 @@ class Program:
         self._stored()
 
     async def close(self) -> None:
-        fs = self._kernel.fs
+        fs, self._is_open = self._kernel.fs, False
         try:
             if not fs.flush_at_once(self._handle):
                 await fs.flush(self._handle, self._lock.owner)
@@ -284,8 +304,10 @@ class Program:
                 await fs.release(self._handle, self._lock.owner)
 
     async def lock(self) -> None:
-        self._since = self._begun
+        begun = self._begun
         await self._kernel.fs.lock(self._handle, self._lock, wait=True)
+        if self._kernel.exists(self._inode):  # each machine has its own copy of a removed file
+            self._since = begun
 
     async def unlock(self) -> None:
         await self._kernel.fs.unlock(self._handle, self._lock)

@@ -21,17 +21,30 @@ def _began(change: Change, look: Look) -> bool:
 
 def _replaced(one: Change, by: Change, look: Look) -> bool:
     """Return whether the look must not show `one` any more."""
-    is_later = by.clears and by is not one and _must_show(one, by.begun, by.mount)
-    return is_later and _must_show(by, look.since, look.mount)
+    if by is one or by.is_append or (by.put and one.is_append):
+        return False
+    return _must_show(one, by.begun, by.mount) and _must_show(by, look.since, look.mount)
 
 
-def _may_hide(one: Change, by: Change, look: Look) -> bool:
+def _may_be_first(append: Change, changes: list[Change]) -> bool:
+    """Return whether the file may have been empty, so that a write can replace this word."""
+    if any(not one.put for one in changes):
+        return True
+    writes = (one for one in changes if not one.is_append)
+    return not any(_must_show(one, append.begun, append.mount) for one in writes)
+
+
+def _may_hide(one: Change, by: Change, look: Look, changes: list[Change]) -> bool:
     """Return whether the look may miss `one` because of another change."""
+    if by is one or by.is_append:
+        return False
+    if by.put and one.is_append and not _may_be_first(one, changes):
+        return False
     if by.put:
         is_earlier = _must_show(by, one.begun, one.mount)
     else:  # a removal that has returned removes nothing more
         is_earlier = _before(by.done, by.mount, one.begun, one.mount)
-    return by.clears and by is not one and not is_earlier and _began(by, look)
+    return not is_earlier and _began(by, look)
 
 
 def _words(saw: str | int) -> list[str | int]:
@@ -58,7 +71,7 @@ def check(history: History) -> None:
             )
         for one in changes:
             if one.put and one.put not in saw and _must_show(one, look.since, look.mount):
-                hidden = any(_may_hide(one, by, look) for by in changes)
+                hidden = any(_may_hide(one, by, look, changes) for by in changes)
                 assert hidden, f"{what}: {one.put!r} is missing"
     if history.counted:
         number = int(str(history.looks[-1].saw))

@@ -1,9 +1,12 @@
 """Planted bugs: each takes one protection of the product away."""
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import msgspec
+from tests.simulation.whole import peer_bugs
+from tests.unit.rules import edited
 
 import nokv.server.worker.garbage_collector
 import nokv.state.machine
@@ -61,9 +64,14 @@ BUGS: dict[str, tuple[Any, str, Any]] = {
     "lock for two": (nokv.state.ops.set_lock, "is_free", lambda _table, _request: True),
     "watch with a gap": (Watch, "_open_at", _skip_a_version(Watch._open_at)),
 }
+NAMES = [*BUGS, *peer_bugs.BUGS]
+_PLANTED = ExitStack()
 
 
 def plant(name: str) -> None:
     """Plant a bug in this process for good. Do nothing without a name."""
-    if name:
+    if name in peer_bugs.BUGS:
+        _, function, old, new = peer_bugs.BUGS[name]
+        _PLANTED.enter_context(edited(function, old, new))
+    elif name:
         setattr(*BUGS[name])

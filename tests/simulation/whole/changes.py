@@ -20,7 +20,7 @@ Changes = list[tuple[int, str, int]]
 async def follow(cluster: Cluster) -> Changes:
     """Return all changes since the beginning, up to the creation of `END`."""
     found: Changes = []
-    config = nokv.ClientConfig(agent="watcher")
+    config = nokv.ClientConfig(agent="watcher", deadline_s=300.0)  # outlasts each outage
     async with cluster.connect(cluster.addresses, config=config) as fs:
         CURRENT.set(cluster.clients[fs])
         async with fs.watch("/", since=0) as watch:

@@ -10,24 +10,31 @@ import dataclasses
 import logging
 import os
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from itertools import count
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 from tests.simulation.whole.handoff import install
 from tests.simulation.whole.loop import CLIENTS, CURRENT, Loop, Process
+from tests.simulation.whole.repeatable import WALL_S
+from tests.simulation.whole.store import Store
 
 import nokv
 from nokv.client.cluster.core import Core, own_caller
 from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.options import Options
 from nokv.client.fs import AsyncClient
-from nokv.errors import NokvError, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectInfo, Page
+from nokv.errors import NokvError, UploadFailed
+from nokv.kv.errors import StoreFailed
+from nokv.kv.lmdb_store import LmdbKV
+from nokv.kv.scan import Finding, scan
 from nokv.objects.retry import RetryingStore, RetryPolicy
-from nokv.objects.stores.memory import MemoryStore
+from nokv.server import scan_process
 from nokv.server.config import NodeConfig, load
 from nokv.server.datadir import (
     ClusterFile,
@@ -36,11 +43,15 @@ from nokv.server.datadir import (
     create,
     further_shards,
     read_identity,
+    state_path,
 )
+from nokv.server.rescue import EXIT_FATAL, Rescue
+from nokv.server.shard.failures import find_cause
 from nokv.server.shard.shard import Shard
 from nokv.server.worker.main import Worker
 from nokv.types.formats import SHARDS_FORMAT
 from nokv.types.values import Volume
+from nokv_campaign.workloads.model.calls import DONE
 
 SETTINGS = {
     "sessions.start_history": "false",  # the collector must have work within seconds
@@ -52,16 +63,14 @@ SETTINGS = {
 }
 SEGMENT_BYTES = 16 << 10
 """Less than a node accepts in its settings, so that the log is compacted again and again."""
-WALL_S = 1.7e9
 CLIENT = 100
 """The machine of the first client."""
+DYING = nokv.ClientConfig(deadline_s=10.0, store_deadline_s=10.0, session_ttl_s=5.0, agent="dying")
 log = logging.getLogger("simulation")
 
 
-T = TypeVar("T")
-
-
-class Clock(NamedTuple):
+@dataclasses.dataclass
+class Clock:
     """The clocks of a node."""
 
     loop: Loop
@@ -74,47 +83,20 @@ class Clock(NamedTuple):
         return int((WALL_S + self.loop.now_s) * 1e9) + self.wrong_ns
 
 
-class Store(MemoryStore):
-    """An object store behind a network. Some calls fail, before or after they took effect."""
+class Scan:
+    """`ScanProcess` inside the simulation."""
 
-    def __init__(self, loop: Loop, rng: random.Random) -> None:
-        super().__init__(lambda: int((WALL_S + loop.now_s) * 1e9))
-        self.is_away = False
-        self._loop = loop
-        self._rng = rng
-        self._errors = rng.choice([0.0, 0.0, 0.01, 0.1])
-        self._usual_s = 10 ** rng.uniform(-3, -1.4)
+    def __init__(self, kv: LmdbKV) -> None:
+        with kv.open_reader() as reader:
+            self._found = scan(reader)
 
-    async def _call(self, work: Callable[..., Awaitable[T]], *arguments: object) -> T:
-        """Do it on the store's machine, which goes on while the client is paused."""
+    def poll(self) -> Finding:
+        return self._found
 
-        async def serve() -> T:
-            await self._travel()
-            result = await work(*arguments)
-            await self._travel()
-            return result
+    wait = poll
 
-        return await self._loop.start(CLIENTS, serve())
-
-    async def _travel(self) -> None:
-        await asyncio.sleep(self._rng.uniform(0, 2) * self._usual_s)
-        if self.is_away or self._rng.random() < self._errors:
-            raise ObjectStoreUnavailable("the network of the store failed")
-
-    async def put(self, name: str, data: Data) -> None:
-        await self._call(super().put, name, data)
-
-    async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
-        return await self._call(super().get, name, offset, length)
-
-    async def head(self, name: str) -> ObjectInfo:
-        return await self._call(super().head, name)
-
-    async def list(self, prefix: str, after: str = "", limit: int = LIST_NAMES_MAX) -> Page:
-        return await self._call(super().list, prefix, after, limit)
-
-    async def delete(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
-        return await self._call(super().delete, names)
+    def cancel(self) -> None:
+        pass
 
 
 def _configure(path: Path, node: int, settings: dict[str, str]) -> NodeConfig:
@@ -129,12 +111,23 @@ def _configure(path: Path, node: int, settings: dict[str, str]) -> NodeConfig:
 
 
 class Cluster:
-    """Three nodes. A node has a process for each shard, with the worker for it."""
+    """Three nodes. A node has a process for each shard, with the worker for it.
+
+    `volume` has further fields of `Volume`.
+    """
 
     def __init__(
-        self, path: Path, loop: Loop, rng: random.Random, settings: dict[str, str] | None = None
+        self,
+        path: Path,
+        loop: Loop,
+        rng: random.Random,
+        settings: dict[str, str] | None = None,
+        **volume: int,
     ) -> None:
         install(loop)
+        self._stores: dict[Path, LmdbKV] = {}
+        self._rescues: dict[tuple[int, int], Rescue] = {}
+        self._replace_processes()
         self.nodes = [1, 2, 3]
         """The members. An operator can replace them."""
         self._path = path
@@ -147,7 +140,7 @@ class Cluster:
         )
         self.identity = ClusterFile(
             cluster=f"{rng.getrandbits(128):032x}",
-            volume=Volume(f"{rng.getrandbits(128):032x}", "memory"),
+            volume=Volume(f"{rng.getrandbits(128):032x}", "memory", **volume),
             worker_token=f"{rng.getrandbits(128):032x}",
             members=members,
         )
@@ -219,15 +212,19 @@ class Cluster:
     async def _serve(self, node: int, number: int) -> None:
         config, clock = self._configs[node], self._clocks[node]
         rng = random.Random(self._rng.getrandbits(64))
+        rescue = self._rescues.setdefault((node, number), Rescue(config, number))
         try:
             shard = self.parts[node, number] = Shard(
                 config,
                 None,
                 shard=number,
                 on_hosted=lambda: self._match_shards(node),
+                is_lost=rescue.is_lost,
+                start_scan=scan_process.ScanProcess,
                 clock=clock,
                 rng=rng,
             )
+            shard.driver._exit_process = partial(self._exit, node, number)
             common = shard.membership.common_format
             shard.duties._common_format = lambda: 0 if self.is_old else common()
             store = RetryingStore(self.store, rng=rng)
@@ -240,16 +237,57 @@ class Cluster:
                 connect=lambda: self._worker_client(
                     config.rpc.listen, identity.cluster.worker_token
                 ),
+                rng=rng,
             )
             await shard.start()
             await worker.run()
-        except Exception:
+        except Exception as error:
             log.exception("shard %d of node %d failed", number, node)
+            if (node, number) not in self.parts:  # It did not start.
+                find_cause(config, number, error)
+                self._stores.pop(state_path(self.folder(node), number)).close()
+                os.close(self._lock_fd)
+                self._exit(node, number, EXIT_FATAL)
+
+    def _replace_processes(self) -> None:
+        """Let scans run in this process, and keep what the end of a failed one would release."""
+        open_store = Shard._open_store
+
+        def note_store(shard: Shard, *, is_lost: bool) -> LmdbKV:
+            self._lock_fd, path = (
+                shard._lock_fd,
+                state_path(Path(shard.config.data_dir), shard.number),
+            )
+            kv = self._stores[path] = open_store(shard, is_lost=is_lost)
+            return kv
+
+        Shard._open_store = note_store
+        scan_process.ScanProcess = lambda path: Scan(self._stores[path])
+
+    def on_exception(self, loop: Loop, context: dict[str, Any]) -> None:
+        """Handle the exception of a callback as a shard's process does."""
+        error, handle = context.get("exception"), context.get("handle")
+        variables = copy_context() if handle is None else handle._context
+        variables.copy().run(loop.default_exception_handler, context)
+        for (node, shard), process in list(self._processes.items()):
+            if process is variables.get(CURRENT) and isinstance(
+                error, StoreFailed | AssertionError
+            ):
+                variables.copy().run(find_cause, self._configs[node], shard, error)
+                self._exit(node, shard, EXIT_FATAL)
+
+    def _exit(self, node: int, shard: int, code: int) -> None:
+        """End a process that has failed, and do what the supervisor does."""
+        self._end(node, shard)
+        if self._rescues[node, shard].may_restart(code):
+            log.info("shard %d of node %d starts again", shard, node)
+            self._begin(node, shard)
 
     def kill(self, node: int) -> None:
         shards = self._shards_of(node)
         if shards:
             log.info("node %d is killed", node)
+        self._rescues = {key: one for key, one in self._rescues.items() if key[0] != node}
         for shard in shards:
             self._end(node, shard)
 
@@ -281,6 +319,13 @@ class Cluster:
         self._loop.kill(self._processes.pop((node, shard)))
         del self.parts[node, shard]
 
+    def folder(self, node: int) -> Path:
+        return Path(self._configs[node].data_dir)
+
+    def set_clock(self, node: int, wrong_s: float) -> None:
+        log.info("the wall clock of node %d is wrong by %.1f s", node, wrong_s)
+        self._clocks[node].wrong_ns = int(wrong_s * 1e9)
+
     def pause(self, node: int) -> None:
         log.info("node %d is paused", node)
         for shard in self._shards_of(node):
@@ -290,6 +335,10 @@ class Cluster:
         log.info("node %d continues", node)
         for shard in self._shards_of(node):
             self._loop.resume(self._processes[node, shard])
+
+    @property
+    def shards(self) -> list[int]:
+        return sorted({shard for _, shard in self.parts})
 
     def leader_or(self, node: int) -> int:
         parts = {one: part for (one, shard), part in self.parts.items() if not shard}
@@ -318,11 +367,11 @@ class Cluster:
         self._loop.network.delay_s[node] = delay_s
 
     @contextmanager
-    def isolated(self, client: Process) -> Iterator[None]:
-        """Cut a client off from all nodes during the block."""
+    def isolated(self, client: Process, spared: int = 0) -> Iterator[None]:
+        """Cut a client off from all nodes but one, or from all, during the block."""
         log.info("client %d is cut off", client.machine)
-        ways = {(client.machine, node) for node in self._configs}
-        ways |= {(node, client.machine) for node in self._configs}
+        ways = {(client.machine, node) for node in self._configs if node != spared}
+        ways |= {way[::-1] for way in ways}
         self._loop.network.cut |= ways
         yield
         log.info("client %d is connected again", client.machine)
@@ -336,6 +385,13 @@ class Cluster:
         yield
         log.info("client %d continues", client.machine)
         self._loop.resume(client)
+
+    def reset(self, machine: int) -> None:
+        """End all connections of a machine. Both ends lose what has not arrived yet."""
+        log.info("the connections of machine %d are reset", machine)
+        for one in self._loop.transports:
+            if machine in (one.process.machine, one.peer.process.machine):
+                one.fail()
 
     def heal(self) -> None:
         log.info("the network is healed")
@@ -397,6 +453,28 @@ class Cluster:
             clock_ns=lambda: int(self._loop.now_s * 1e9),
         )
 
+    async def die_in_publish(self, cluster: str, path: str, fatal: int) -> str:
+        """Let a client publish a directory, and die before the command with this number."""
+        process, commands = Process(0), count(1)
+        due = self._loop.create_future()
+
+        async def stop(point: str) -> None:
+            if point == "publish" and next(commands) == fatal:
+                due.set_result(None)
+                await asyncio.Event().wait()
+
+        async def publish() -> None:
+            async with self.connect(cluster, config=DYING) as fs:
+                fs.core.fault_point = stop
+                await fs.publish(path, {"never": bytes(20_000)}, "replace", reuse=False)
+
+        task = self._loop.start(process, publish())
+        await asyncio.wait((task, due), return_when=asyncio.FIRST_COMPLETED)
+        self._loop.kill(process)
+        if not due.done():
+            raise UploadFailed(str(task.exception()))
+        return DONE
+
     async def die(self, cluster: str) -> str:
         """Let a client die in the middle of an upload."""
         process = Process(0)
@@ -409,11 +487,8 @@ class Cluster:
             await asyncio.Event().wait()
 
         async def upload() -> None:
-            config = nokv.ClientConfig(
-                deadline_s=10.0, store_deadline_s=10.0, session_ttl_s=5.0, agent="dying"
-            )
             with suppress(NokvError):
-                async with self.connect(cluster, config=config) as fs:
+                async with self.connect(cluster, config=DYING) as fs:
                     await fs.write_bytes("/collector/never", body())
 
         task = self._loop.start(process, upload())

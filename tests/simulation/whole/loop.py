@@ -46,10 +46,14 @@ class Network:
         """Pairs (sender, receiver) of machines between which nothing arrives."""
         self.delay_s: dict[int, float] = {}
         """More delay for everything that a machine sends or receives from others."""
+        self.stalls = 0.0
+        """The part of the messages that holds its connection up, as a lost packet does."""
         self._usual_s = 10 ** rng.uniform(-3.3, -2)
 
     def latency_s(self, sender: int, receiver: int, rng: random.Random) -> float:
         more_s = self.delay_s.get(sender, 0.0) + self.delay_s.get(receiver, 0.0)
+        if self.stalls and rng.random() < self.stalls:
+            more_s += rng.uniform(0.02, 0.2)
         return rng.uniform(0.5, 2) * self._usual_s + (more_s if sender != receiver else 0.0)
 
 
@@ -178,6 +182,14 @@ class Transport(asyncio.Transport):
     def is_over(self) -> bool:
         """Whether nothing will be sent any more."""
         return self._closing and not self._sent
+
+    def fail(self) -> None:
+        """Break this end, without a message to the other one."""
+        if not self._closing and self._protocol is not None and self.moved is None:
+            self._closing = True
+            self._sent.clear()
+            error = ConnectionResetError(104, "connection reset")
+            self._loop.call_soon(self._protocol.connection_lost, error, context=self._context)
 
     def reset(self) -> None:
         """End the connection of a killed process."""

@@ -7,7 +7,9 @@ import io
 import logging
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from unittest import mock
 
 from tests.simulation.whole.cluster import Cluster
 
@@ -16,7 +18,7 @@ from nokv.backup.create import create_backup
 from nokv.backup.format import place
 from nokv.backup.manage import verify_stream
 from nokv.client.admin import Admin
-from nokv.client.cluster.node_routing import Router, parse_cluster
+from nokv.client.cluster.node_routing import Router
 from nokv.errors import NokvError
 from nokv.objects.stores.memory import MemoryStore
 from nokv.server.datadir import MemberAddress
@@ -42,7 +44,7 @@ class Operator:
 
     async def work(self, lasts_s: float) -> None:
         """Begin the jobs within this time, and finish them."""
-        jobs = [self._move_leader, self._replace_node, self._back_up, self._upgrade]
+        jobs = [self._move_leader, self.replace_node, self.back_up, self.upgrade]
         async with asyncio.TaskGroup() as tasks:
             for job in self._rng.sample(jobs, self._rng.randint(0, len(jobs))):
                 tasks.create_task(self._do(job, self._rng.uniform(0, lasts_s), lasts_s))
@@ -69,10 +71,9 @@ class Operator:
 
     @asynccontextmanager
     async def _admin(self) -> AsyncIterator[Admin]:
-        addresses = parse_cluster(self._cluster.addresses)
-        admin = Admin(addresses, self._token, timeout_s=5.0)
         rng = random.Random(self._rng.getrandbits(64))
-        admin._router = Router(addresses, rng=rng, token=self._token.encode())
+        with mock.patch("nokv.client.admin.Router", partial(Router, rng=rng)):
+            admin = Admin(self._cluster.addresses, self._token, timeout_s=5.0)
         async with admin:
             yield admin
 
@@ -87,7 +88,14 @@ class Operator:
             await self._repeat(move)
             await asyncio.sleep(self._rng.random())
 
-    async def _replace_node(self) -> None:
+    async def hand_over(self, node: int, shard: int) -> None:
+        """Try once to let a node lead a shard; 0: the best one."""
+        log.info("operator: node %d shall lead shard %d", node, shard)
+        with suppress(NokvError):
+            async with self._admin() as admin, admin.of_shard(shard) as group:
+                await group.transfer(node)
+
+    async def replace_node(self) -> None:
         old = self._rng.choice(self._cluster.nodes)
         new = self._cluster.join()
         await self._repeat(lambda: self._replace(old, new))
@@ -97,7 +105,7 @@ class Operator:
         async with self._admin() as admin:
             await members.replace(admin, old, new, new.node, FINISH_S)
 
-    async def _back_up(self) -> None:
+    async def back_up(self) -> None:
         """Create a backup, check it and delete it."""
         config = nokv.ClientConfig(deadline_s=10.0, agent="operator")
         core = self._cluster.make_core(self._cluster.addresses, config, self._token)
@@ -120,7 +128,7 @@ class Operator:
         await self._repeat(create)
         await core.close()
 
-    async def _upgrade(self) -> None:
+    async def upgrade(self) -> None:
         """Restart one node after the other with a new build."""
         for node in list(self._cluster.nodes):
             await self._cluster.restart(node)

@@ -19,7 +19,6 @@ from nokv.backup.continuous.layout import list_stream
 from nokv.client.cluster.continuous_backup import flush, read_switch
 from nokv.errors import ObjectStoreDenied
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.stores.memory import MemoryStore
 from nokv.server.worker import continuous_backup
 from nokv.state.machine import StateMachine
 from nokv.types.reads import GetUsage
@@ -40,10 +39,7 @@ class Scene:
 
     async def bucket(self):
         """Return a copy of the bucket as it is now."""
-        copy = MemoryStore()
-        for name in self.store.names:
-            await copy.put(name, await MemoryStore.get(self.store, name))
-        return copy
+        return await self.store.copy()
 
     async def verify(self, bucket=None, until_ns=NEWEST):
         bucket = bucket or await self.bucket()

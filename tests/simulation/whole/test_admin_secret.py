@@ -19,6 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from tests.simulation.whole import repeatable
 from tests.simulation.whole.cluster import SETTINGS, Cluster
 from tests.simulation.whole.loop import Loop
 from tests.simulation.whole.run import Log
@@ -130,6 +131,7 @@ async def play(cluster, loop, rng):
 def main(seed, folder, bug=""):
     gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
     rng, loop = random.Random(seed), Loop(random.Random(seed))
+    repeatable.seal(loop, random.Random(f"{seed} secrets"))
     logging.basicConfig(level=logging.ERROR, handlers=[log := Log(loop, trace=False)])
     mock.patch("nokv.client.admin.Router", partial(Router, rng=rng)).start()
     if bug:

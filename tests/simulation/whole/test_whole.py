@@ -27,6 +27,14 @@ HUNT_FROM = {"stale read": 6, "lost dedupe": 7, "no floors": 1}
 
 HUNTS_MAX = 30
 
+SEALED = """
+import random, time, nokv
+from tests.simulation.whole import loop, repeatable
+nokv.CLOCK = time.monotonic
+repeatable.seal(loop.Loop(random.Random(1)), random.Random(1))
+assert time.monotonic() == 1
+"""
+
 
 def simulate(*arguments: object, hash_seed: str = "0") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
@@ -38,9 +46,17 @@ def simulate(*arguments: object, hash_seed: str = "0") -> subprocess.CompletedPr
     )
 
 
-@pytest.mark.parametrize("workload", ["registers", "collector", "publish", "bank", "merges"])
+@pytest.mark.parametrize(
+    "workload", ["registers", "collector", "publish", "bank", "merges", "model", "damage"]
+)
 def test_a_workload_keeps_its_promises(workload: str) -> None:
     run = simulate("--workload", workload)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+@pytest.mark.more
+def test_a_node_that_starts_with_an_undecodable_row_is_repaired() -> None:
+    run = simulate("--workload", "damage", "--start", 176)
     assert run.returncode == 0, run.stdout + run.stderr
 
 
@@ -51,11 +67,19 @@ def test_clusters_keep_every_promise(start: int) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
-@pytest.mark.long
-def test_a_seed_is_the_same_run_in_every_process() -> None:
-    runs = [simulate("--start", 17, hash_seed=hash_seed) for hash_seed in ("1", "2")]
-    first, second = (re.findall(r"trace (\w+)", run.stdout) for run in runs)
-    assert first == second != []
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("workload", ["mounts", "registers", "tokens", "model", "merges"])
+def test_a_seed_is_the_same_run_in_every_process(workload: str) -> None:
+    alone = simulate("--workload", workload, "--start", 1, hash_seed="1")
+    second = simulate("--workload", workload, "--seeds", 2, hash_seed="2")
+    traces = [re.findall(r"seed 1: .* trace (\w+)", run.stdout) for run in (alone, second)]
+    assert traces[0] == traces[1] != []
+
+
+@pytest.mark.parametrize("call", ["random.Random()", "random.random()", "nokv.CLOCK()"])
+def test_what_would_not_repeat_is_refused(call: str) -> None:
+    done = subprocess.run([sys.executable, "-c", SEALED + call], capture_output=True, check=False)
+    assert b"Unrepeatable" in done.stderr
 
 
 @pytest.mark.planted("cluster", "bug")

@@ -1,0 +1,111 @@
+"""The questions about a finished run that several judges ask."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from itertools import pairwise
+from math import inf
+
+from tests.simulation.whole.mounts.record import Call, Cells, Client, Harm, Place, Record
+from tests.simulation.whole.mounts.reference import KnownSession, Reference, State
+
+from nokv.server.shard.name_leases import GRANTED_S
+
+NOTICE_S = 0.3
+"""The reference notices within this time that a client has lost its session."""
+LOSS_S = 6.0
+"""A publish that fails has begun at most so long after the write."""
+BACKOFF_S = 2.0
+"""A client gives up when the pause before its next attempt would end after its deadline."""
+
+
+def is_name(place: Place) -> bool:
+    return isinstance(place[1], bytes)
+
+
+class Track:
+    """The values of a place, each from its time on. A removed file keeps its last one."""
+
+    def __init__(self) -> None:
+        self.times_s = [0.0]
+        self.values: list[Cells] = [()]
+        self.known_s = [0.0]
+        """From when no mount may show the value before."""
+
+    def during(self, from_s: float, to_s: float, *, on_mount: bool = False) -> list[Cells]:
+        first, end = (bisect_right(self.times_s, one) for one in (from_s, to_s))
+        first = max(0, first - 1)
+        if on_mount:
+            late = (one for one in range(first, 0, -1) if self.known_s[one] > from_s)
+            first = min(late, default=first + 1) - 1
+        return self.values[first:end]
+
+    def changes(self, from_s: float, to_s: float) -> int:
+        return len(self.during(from_s, to_s, on_mount=True)) - 1
+
+
+class Facts:
+    def __init__(self, record: Record, reference: Reference) -> None:
+        self.record = record
+        self.reference = reference
+        self.tracks: defaultdict[Place, Track] = defaultdict(Track)
+        self.gone_s: defaultdict[Place, float] = defaultdict(lambda: inf)
+        """When a file or a directory has left the tree."""
+        self.directories = frozenset().union(*(one.directories for one in reference.states))
+        self.places = set().union(*(one.places for one in reference.states))
+        """All that the model has had. Write-back may remove a file before it commits it."""
+        for before, after in pairwise(reference.states):
+            for place in before.places.keys() | after.places.keys():
+                self._add(place, before, after)
+
+    def _add(self, place: Place, before: State, after: State) -> None:
+        old, new = before.places.get(place, ()), after.places.get(place, ())
+        if not is_name(place) and place not in after.places:
+            self.gone_s[place] = after.time_s
+        elif old != new:
+            track, known_s = self.tracks[place], after.time_s
+            if is_name(place) and old and old[0] in before.directories:
+                known_s = self._answered_s(after)
+            track.times_s.append(after.time_s)
+            track.values.append(new)
+            track.known_s.append(known_s)
+
+    def _answered_s(self, state: State) -> float:
+        """Return when the call that took a directory's name has returned, or its leases ended."""
+        running = [
+            one.done_s
+            for one in self.record.calls
+            if one.client is state.client and one.begun_s <= state.time_s <= one.done_s
+            if one.error is None and not one.client.writes_back and one.changes_names
+        ]
+        return min(max(running, default=inf), state.time_s + GRANTED_S)
+
+    def sessions_of(self, client: Client) -> list[KnownSession]:
+        return [one for one in self.reference.sessions.values() if one.client is client]
+
+    def lost_sessions(self, client: Client, from_s: float, to_s: float) -> list[KnownSession]:
+        """Return the sessions that a client has lost in this time."""
+        return [one for one in self.sessions_of(client) if from_s <= one.lost_s <= to_s + NOTICE_S]
+
+    def may_lose(self, client: Client, place: Place | None, from_s: float, to_s: float) -> bool:
+        """Return whether a fault allows a mount to lose changes, or to answer with EIO."""
+        harmed_s = self.record.harmed_s
+        if client.writes_back:  # After a loss, all calls fail.
+            from_s = 0.0
+        if harmed_s(client, from_s - LOSS_S, to_s, Harm.REFUSALS):
+            return True
+        away_s = harmed_s(None, from_s - client.wait_s, to_s, Harm.NO_CLUSTER, Harm.NO_STORE)
+        if away_s > client.wait_s - BACKOFF_S:
+            return True
+        is_fenced = client.writes_back or place in self.record.locked.values()
+        return is_fenced and bool(self.lost_sessions(client, from_s, to_s))
+
+    def unharmed_s(self, from_s: float, to_s: float) -> float:
+        """Return for how much of a time there was no fault at all."""
+        return to_s - from_s - self.record.harmed_s(None, from_s, to_s, *Harm)
+
+    def has_left(self, call: Call) -> bool:
+        """Return whether a directory on the paths of a call was removed by its end."""
+        above = (one[0] for one in call.places if is_name(one))
+        return any(self.gone_s[one] <= call.done_s for one in above)
