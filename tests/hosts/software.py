@@ -17,8 +17,8 @@ from nokv.testing.programs import program
 ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
 CACHE = Path.home() / ".cache/nokv-hosts"
-RELEASE = "505a0190"
-"""The commit of 0.4.0."""
+RELEASE = "d39aff51"
+"""The commit of the latest release, 0.5.0."""
 PACKAGES = (
     "systemd-sysv,systemd-container,dbus,ifupdown,openssh-server,sudo,python3-venv,fuse3,"
     "nginx,libnginx-mod-http-js"
@@ -70,13 +70,13 @@ def build(kind: str, to: Path, source: Path = ROOT) -> Path:
     return next(to.glob("nokv-*"))
 
 
-def released(kind: str) -> Path:
-    """Return the `wheel` or `sdist` of the release."""
+def released(kind: str, commit: str = RELEASE) -> Path:
+    """Return the `wheel` or `sdist` of a release."""
 
     def from_history(to: Path) -> None:
         with tempfile.TemporaryDirectory() as source:
-            archive = subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT)
+            archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
             _run("tar", "-xC", source, input=archive)
             build(kind, to, Path(source))
 
-    return next(_cached(kind, RELEASE, from_history).glob("nokv-*"))
+    return next(_cached(kind, commit, from_history).glob("nokv-*"))

@@ -9,11 +9,13 @@ from tests.hosts.playbook import Playbook
 
 pytestmark = pytest.mark.hosts
 
+COMMIT_0_4_0 = "505a0190"
 OTHER_LINES = "tmpfs /mnt/other tmpfs noauto 0 0\n# node:7101 /mnt/old fuse.nokv nofail 0 0\n"
 
 
 def test_old_units_and_fstab_lines_are_rewritten(network, wheel):
-    source, compute, first = software.released("sdist"), network.compute, network.nodes[0]
+    source = software.released("sdist", COMMIT_0_4_0)
+    compute, first = network.compute, network.nodes[0]
     by_hand.clone(network.machines, source)
     by_hand.deploy(network, Page(source, "deploy.md"))
     page = Page(source, "compute-nodes.md")

@@ -85,7 +85,7 @@ def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
         {"path": f"/mnt/{name}", "subdir": f"/{name}", **more} for name, more in MOUNTS.items()
     ]
     playbook.run()
-    assert all("0.4.0" in one["build"] for one in checks.status(network))
+    assert all("0.5.0" in one["build"] for one in checks.status(network))
     services.start_prometheus(network, [f"{node.address}:7301" for node in network.nodes])
     start_jobs(compute)
     wait_for_checkpoints(compute)

@@ -35,11 +35,11 @@ def replace_the_nodes(network, source, deploy):
         node.run("nokv config unit > /etc/systemd/system/nokv.service")
 
 
-def renew_certificates(network, page, cluster, folder):
+def renew_certificates(network, page, cluster, folder, nodes):
     script = page["nokv certs init"].replace("ID", cluster).replace("NAME", "gpu1")
     variables = {"PATH": f"{software.BIN}{os.pathsep}{os.defpath}"}
     subprocess.run(["sh", "-ec", script], cwd=folder, env=variables, check=True)
-    for node in network.nodes:
+    for node in nodes:
         name = f"node-{node.number}"
         give_certificate(node, folder / "new-certs", name, name, "nokv")
     give_certificate(network.compute, folder / "new-certs", "client-gpu1", "client", "root")
@@ -62,7 +62,8 @@ def test_a_lost_cluster_is_restored(network, tmp_path):
     for command in page["nokv backup verify"].splitlines():
         first.run(with_endpoint(command))
     printed = first.run(with_endpoint(page["--join-file"]))
-    renew_certificates(network, page, re.search("cluster ([0-9a-f]{32})", printed)[1], tmp_path)
+    cluster = re.search("cluster ([0-9a-f]{32})", printed)[1]
+    renew_certificates(network, page, cluster, tmp_path, network.nodes)
     first.run(WITH_KEYS + page["nokv fsck"])
     for node in others:
         add_node(first, node, page)

@@ -200,12 +200,24 @@ def test_every_kind_of_fault_happens(seeds: int) -> None:
 def test_wrong_options_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--dir", str(tmp_path), "run"]
     without_containers = ["--hosts", "processes", "--image", "nokv"]
+    on_bucket = ["--hosts", "processes", "--store", "s3://b/p", "--endpoint", "http://127.0.0.1:1"]
+    on_cluster = ["--cluster", "127.0.0.1:1"]
     for wrong in (
         ["--workload", "w"],
         ["--nemesis", "kill,n"],
         ["--time", "0"],
         ["--time", "nan"],
         without_containers,
+        ["--store", "s3://bucket/prefix"],
+        ["--hosts", "processes", "--endpoint", "http://127.0.0.1:1"],
+        ["--hosts", "processes", "--store", "local:/"],
+        [*on_bucket, "--nemesis", "kill,store-outage"],
+        [*on_cluster, "--nemesis", "client-kill"],
+        [*on_cluster, "--nemesis", "all"],
+        [*on_cluster, "--shards", "2"],
+        [*on_cluster, "--hosts", "containers"],
+        [*on_cluster, *on_bucket],
+        *([*on_cluster, "--workload", name] for name in ("model", "checkpoints", "tokens")),
     ):
         assert main.main([*options, *wrong]) == 2
         assert "nokv-campaign: " in capsys.readouterr().err

@@ -12,19 +12,17 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.client.loopback import served
 
 import nokv.client.fs
 from nokv.client.files.locks import AsyncLock
 from nokv.client.fs import AsyncClient
 from nokv.client.watch import Watch
-from nokv.errors import ConfigError
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, create
 from nokv.local.ports import free_ports
@@ -33,7 +31,6 @@ from nokv_campaign import runs
 from nokv_campaign.campaign import play
 from nokv_campaign.clients import Clients, start_mounts
 from nokv_campaign.cluster import SETTINGS
-from nokv_campaign.mounts import check_mounts
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.runs import Options
 from nokv_campaign.workloads import WORKLOADS
@@ -212,18 +209,6 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
     return check(run.history, name)
 
 
-@pytest.fixture
-def address(tmp_path: Path) -> Iterator[str]:
-    """A cluster in this process, for mounts."""
-    try:
-        check_mounts()
-    except ConfigError as error:
-        pytest.skip(error.message)
-    (tmp_path / "bucket").mkdir()
-    with served(tmp_path / "bucket") as found:
-        yield found
-
-
 @pytest.mark.fuse
 @pytest.mark.planted("campaign", "bug")
 @pytest.mark.parametrize("bug", IN_MOUNT)
@@ -238,6 +223,8 @@ def test_a_workload_on_mounts_holds_and_finds_its_bug(
         fs.remove_tree(f"/{name}")
     (tmp_path / "sitecustomize.py").write_text(IN_MOUNT[bug])
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    # A mount with a bug may fail a last step for ever, but the history has to show the bug.
+    monkeypatch.setattr("nokv_campaign.clients.LAST_S", 0.0)
     (found,) = work_on_mounts(name, address, tmp_path / "broken")
     assert found.operations
 

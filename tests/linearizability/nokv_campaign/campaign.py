@@ -7,7 +7,7 @@ import json
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
@@ -16,12 +16,16 @@ from typing import Final, TypeVar
 import nokv
 from nokv.client.versions.moments import set_history
 from nokv.errors import ConfigError, NokvError, NoSpace
+from nokv.objects.stores.open import open_store
+from nokv.objects.volume_marker import await_volume
 from nokv.testing.evidence import compare_digests
 from nokv_campaign import cluster, environments
+from nokv_campaign.borrowing import borrowed
 from nokv_campaign.clients import DEADLINES_S, PATIENT, Clients, start_mounts, use
 from nokv_campaign.cluster import Cluster
 from nokv_campaign.disaster import Disaster
 from nokv_campaign.disks import NEED_DISKS, hide_mounts
+from nokv_campaign.explaining import unexplained
 from nokv_campaign.histories import HistoryError
 from nokv_campaign.junit import write_junit
 from nokv_campaign.mounts import check_mounts
@@ -40,8 +44,12 @@ COMMAND_S: Final = 5.0
 """After the faults have ended, a majority must take a command within this time."""
 DIGEST_S: Final = 60.0
 """And all nodes must reach one state within this time."""
+STORE_S: Final = 60.0
+"""Before the faults, the object store must work within this time."""
 ATTEMPTS: Final = 20
 """Further attempts at a kind of fault that other faults have kept from acting."""
+ALARMS: Final = ('"critical"', "Traceback", "\"this node's state is damaged")
+"""In a log, these show that a process has failed, or that a node is quarantined."""
 
 
 class _Stuck(Exception):
@@ -59,9 +67,11 @@ def run_campaign(run: Run) -> Verdict:
         raise ConfigError(message, hint=f"run nokv-campaign as root, or leave out {on_disks[0]}")
     if "power" in on_disks and (reason := why_unusable()):
         raise ConfigError(reason, hint="leave out power")
-    with run.running():
+    with run.running(), borrowed(run):
         environments.prepare(run)
-        if options.hosts == "containers":
+        if options.cluster:
+            _use_cluster(run)
+        elif options.hosts == "containers":
             from nokv_campaign import containers
 
             containers.run_inside(run)
@@ -76,6 +86,7 @@ def run_campaign(run: Run) -> Verdict:
 def harm_cluster(run: Run, nodes: Cluster) -> None:
     """Harm a cluster while clients use it, and save what happened in the folder of the run."""
     token = nodes.local.folder.token
+    asyncio.run(_await_store(nodes.addresses, token))
     if run.options.shards > 1:
         with nokv.connect_sync(nodes.addresses, config=PATIENT, token=token) as fs:
             fs.shards.mkdir(WORKLOADS[run.options.workload].top, fs.shards.add())
@@ -88,7 +99,30 @@ def harm_cluster(run: Run, nodes: Cluster) -> None:
         nodes.clients = Clients(run, nodes.addresses, recorder, nodes.mounts, token)
         stack.callback(nodes.clients.close)
         recovery = asyncio.run(_run(run, nodes, recorder))
-    run.save("recovery.json", [*recovery, *_alarms(run)])
+    run.save("recovery.json", [*recovery, *alarms(run, nodes.damaged_logs)])
+
+
+def _use_cluster(run: Run) -> None:
+    """Let clients use a user's cluster, and save what happened in the folder of the run."""
+    options = run.options
+    with ExitStack() as stack:
+        recorder = Recorder(run.history)
+        stack.callback(recorder.close)
+        mounts = start_mounts(run, options.cluster, recorder, stack)
+        clients = Clients(run, options.cluster, recorder, mounts)
+        stack.callback(clients.close)
+        recovery = asyncio.run(clients.play(lambda _: asyncio.sleep(options.time_s)))
+    run.save("recovery.json", [*recovery, *alarms(run)])
+
+
+async def _await_store(addresses: str, token: str) -> None:
+    """Wait until the cluster has marked its store. A new SeaweedFS stalls the first uploads."""
+    async with nokv.connect(addresses, config=PATIENT, token=token) as fs:
+        store = open_store(fs.core.volume)
+        try:
+            await await_volume(store, fs.core.volume.volume, STORE_S)
+        finally:
+            await store.close()
 
 
 async def _keep_history(addresses: str, token: str) -> None:
@@ -114,6 +148,8 @@ def judge(run: Run) -> Verdict:
         outcome = Outcome.UNKNOWN
     except HistoryError as error:
         raise ConfigError(f"{run.history} is damaged: {error}") from None
+    if run.is_complete:  # Otherwise the last faults may be missing.
+        recovery = (*unexplained(run), *recovery)
     if findings or recovery:
         outcome = Outcome.VIOLATION
     elif not _was_answered(run.history) or WORKLOADS[run.options.workload].is_void(run.history):
@@ -310,12 +346,19 @@ async def _write(client: Client) -> bool:
     return True
 
 
-def _alarms(run: Run) -> Iterator[Finding]:
-    """Yield log lines that no fault may cause. A node on a full disk may say so and end."""
+def alarms(run: Run, damaged: Sequence[tuple[Path, range]] = ()) -> Iterator[Finding]:
+    """Yield log lines that no fault may cause, except in the `damaged` bytes of logs.
+
+    A node on a full disk may report that and end.
+    """
     has_full_disk = "full-disk" in run.options.nemesis
     for log in sorted(run.cluster.glob("*/log")):
-        for line in log.read_text(encoding="utf-8", errors="replace").splitlines():
-            if has_full_disk and "no space left on the disk" in line:
+        end = 0
+        for raw in log.read_bytes().splitlines(keepends=True):
+            start, end, line = end, end + len(raw), raw.decode(errors="replace").rstrip()
+            if has_full_disk and "no space left on" in line.lower():
                 continue
-            if '"critical"' in line or "Traceback" in line:
+            if any(log == path and start in part for path, part in damaged):
+                continue
+            if any(text in line for text in ALARMS):
                 yield Finding(f"{log.parent.name} logged: {line[:500]}")

@@ -33,7 +33,7 @@ from nokv.local.folder import HOST, ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports, release_ports
 from nokv.objects.stores.local import TEMPORARY
 from nokv.server.datadir import MemberAddress
-from nokv_campaign import environments, members
+from nokv_campaign import environments, members, users_bucket
 from nokv_campaign.clients import Clients
 from nokv_campaign.disks import NEED_DISKS, SmallDisk, move_to_disk
 from nokv_campaign.mounts import Mount
@@ -96,6 +96,9 @@ class Cluster:
         self._reached = reached
         self._settings = settings
         self.network_rng: Final = random.Random(run.options.seed)
+        self.damage_rng: Final = random.Random(f"{run.options.seed} damage")
+        self.damaged_logs: Final[list[tuple[Path, range]]] = []
+        """The bytes that nodes have logged while a nemesis had damaged their state."""
         self._tearing = random.Random(run.options.seed)
         self._released = set(local.nodes if "upgrade" in run.options.nemesis else ())
         """The nodes that run the released build."""
@@ -299,12 +302,14 @@ class Cluster:
         self._store_away.rename(self._store)
 
     def refuse_uploads(self) -> None:
-        """Let each upload to the object store fail until `accept_uploads`."""
-        _link_uploads(self._store, "nowhere")
+        """Let each upload fail until `accept_uploads`, unless the store is a user's bucket."""
+        if not self.run.options.store:
+            _link_uploads(self._store, "nowhere")
 
     def accept_uploads(self) -> None:
         """Let uploads work again."""
-        _link_uploads(self._store, UPLOADS)
+        if not self.run.options.store:
+            _link_uploads(self._store, UPLOADS)
 
 
 def _link_uploads(store: Path, target: str) -> None:
@@ -327,9 +332,12 @@ def running(run: Run) -> Iterator[Cluster]:
         places = [one._replace(rpc_proxy=next(free)) for one in places]
         addresses |= {one.rpc_address: (one.rpc_address, f"{HOST}:{one.rpc}") for one in places}
     first, tls = places[: run.options.nodes], run.options.tls
-    with_first_build(run, partial(create, run.cluster, first, settings=SETTINGS, tls=tls))
-    (run.cluster / "store" / UPLOADS).mkdir(parents=True)
-    _link_uploads(run.cluster / "store", UPLOADS)
+    store = users_bucket.store_of(run) if run.options.store else None
+    create_files = partial(create, run.cluster, first, store=store, settings=SETTINGS, tls=tls)
+    with_first_build(run, create_files)
+    if store is None:
+        (run.cluster / "store" / UPLOADS).mkdir(parents=True)
+        _link_uploads(run.cluster / "store", UPLOADS)
     try:
         with Proxies(addresses) as proxies:
             local = LocalCluster(ClusterFolder(run.cluster))

@@ -12,7 +12,7 @@ import os
 import shutil
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
 import nokv
@@ -103,7 +103,7 @@ class Disaster:
 
     async def _lose_all(self) -> None:
         gone = _cluster_id(self._original)
-        await self._await_deletion()
+        begun_s = await self._await_deletion()
         nodes, lost_s = self._nodes, self._recorder.now_s()
         await asyncio.gather(*(asyncio.to_thread(nodes.kill, node) for node in nodes.nodes))
         nodes.clients.close()
@@ -114,8 +114,11 @@ class Disaster:
             for data in self._original.node_path(node).glob("*/"):
                 shutil.rmtree(data)
         nodes.accept_uploads()
-        async with self._restored("restored", lost_s) as copy:
-            self._note("loss", "all nodes", lost_s)
+        async with AsyncExitStack() as stack:
+            try:
+                copy = await stack.enter_async_context(self._restored("restored", lost_s))
+            finally:
+                self._note("loss", "all nodes", begun_s)
             await self._fsck(copy.folder)
             await _nokv(copy.folder, "volume", "adopt", f"--gone={gone}")
             for top in TOPS:
@@ -123,11 +126,11 @@ class Disaster:
             await _nokv(copy.folder, "gc", "run")
             await self._fsck(copy.folder)
 
-    async def _await_deletion(self) -> None:
+    async def _await_deletion(self) -> float:
         """Return just after the collector has deleted an object that a snapshot had kept.
 
         Uploads fail for longer than the grace period at first, so a collector
-        that does not wait for the bucket deletes it too early.
+        that does not wait for the bucket deletes it too early. Return when that began.
         """
         fs, store = self._fs, await self._fs.core.object_store()
         folder = f"{TOPS[self._nodes.run.options.seed % 2]}/bait"
@@ -140,13 +143,14 @@ class Disaster:
         await asyncio.sleep(1)  # so that the history retains it no shorter than the first one
         await fs.unlink(f"{folder}/file")
         if await _vanishes(fs, folder, free, COLLECT_S):
+            begun_s = self._recorder.now_s()
             self._nodes.refuse_uploads()
             await fs.snapshots.delete("bait")
             if await _vanishes(fs, folder, kept, REFUSED_S):
-                return
+                return begun_s
             self._nodes.accept_uploads()
             if await _vanishes(fs, folder, kept, COLLECT_S):
-                return
+                return begun_s
         raise DeadlineExceeded(f"garbage was not collected within {COLLECT_S:g} s")
 
     async def _store_file(self, store: ObjectStore, folder: str, size: int) -> str:

@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from nokv import mounts
+from nokv.default_cache import is_suitable
 from nokv.errors import ConfigError, Unavailable
+from nokv.objects.cache.disk import DIR_ENV
 
 TIED: Final = ("setpriv", "--pdeathsig", "KILL")
 """The command after it is killed when the thread that started it ends."""
@@ -34,6 +36,15 @@ def check_mounts() -> None:
         message = "this workload mounts the cluster in namespaces of its own, which needs root"
         raise ConfigError(message, hint="run nokv-campaign as root, or choose another workload")
     mounts.check()
+
+
+def _with_own_cache(folder: Path) -> dict[str, str]:
+    """Return the environment of a mount that shares its disk cache with no other one."""
+    environ = {**os.environ, "XDG_CACHE_HOME": str(folder)}
+    environ.pop(DIR_ENV, None)
+    if not is_suitable(folder):  # For example, a mount has no cache on tmpfs unless it is named.
+        environ[DIR_ENV] = str(folder)
+    return environ
 
 
 class Mount:
@@ -57,8 +68,7 @@ class Mount:
         self._options = ["--wait", str(WAIT_S), *options]
         self._prepare = prepare
         self._started = started
-        # The default disk cache would be shared by all mounts, and hide lost objects.
-        self._environ = {**os.environ, "NOKV_CACHE_DIR": "", **(environ or {})}
+        self._environ = {**_with_own_cache(folder / "cache"), **(environ or {})}
         self._process: subprocess.Popen[bytes] | None = None
         self._keeper = subprocess.Popen(
             [*TIED, "unshare", "--mount", "sh", "-c", "echo ready; exec cat"],
@@ -144,6 +154,18 @@ class Mount:
             subprocess.run([*self.enter, *TIED, *command], stdout=log, stderr=log, check=False)
         after = self._server()
         return f"process {after} took over from {before}" if after != before else ""
+
+    def restart_if_failed(self) -> None:
+        """Mount the directory again if it has lost a batch, because all later calls would fail."""
+        with self._log.open("ab") as log:
+            sync = subprocess.Popen([*self.enter, "sync", self.directory], stderr=log)
+        try:
+            has_failed = sync.wait(START_S) != 0
+        except subprocess.TimeoutExpired:  # Its clients hang too, which the run reports.
+            return
+        if has_failed:
+            self.stop()
+            self.start()
 
     def _server(self) -> int:
         """Return the id of the serving process. Raise Unavailable if the mount has ended."""

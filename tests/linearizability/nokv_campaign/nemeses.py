@@ -13,6 +13,7 @@ from typing import ClassVar, Final, NamedTuple
 from nokv.errors import ConfigError, NokvError
 from nokv_campaign import environments
 from nokv_campaign.cluster import Cluster
+from nokv_campaign.damage import DamagedNode
 from nokv_campaign.proxy import Link
 from nokv_campaign.workloads import WORKLOADS
 
@@ -160,6 +161,26 @@ class PowerCut(Nemesis):
             self._sectors += self.cluster.cut_power(*self.cluster.nodes)
         self.effect = f"{self._sectors} sectors were not synced"
         self.cluster.start(*self.cluster.nodes)
+
+
+class Damage(Nemesis):
+    """Flip bits in the database of a stopped node, let it lead, and wait for its repair."""
+
+    group = "processes"
+    lasts_s = (0.0, 0.0)
+
+    def begin(self) -> None:
+        damaged = DamagedNode(self.cluster, self.node)
+        log = self.cluster.local.folder.log_path(self.node)
+        start = log.stat().st_size
+        try:
+            damaged.flip_until_replaced()
+        finally:
+            self.cluster.damaged_logs.append((log, range(start, log.stat().st_size)))
+            self.effect = "; ".join(damaged.events)
+
+    def end(self) -> None:
+        pass
 
 
 class Transfer(Nemesis):
@@ -468,6 +489,7 @@ NEMESES: Final[dict[str, type[Nemesis]]] = {
     "rolling": RollingRestart,
     "full-disk": FullDisk,
     "power": PowerCut,
+    "damage": Damage,
     "members": ReplaceMember,
     "upgrade": Upgrade,
     "clock": JumpClocks,

@@ -211,7 +211,7 @@ def _draw_availability(
 
 def _fault_table(faults: Sequence[Fault]) -> str:
     if not faults:
-        return "<p>There were no faults.</p>"
+        return "<p>The run injected no faults.</p>"
     rows = "".join(
         f"<tr><td>{one.begun_s:.1f} s<td>{one.ended_s:.1f} s"
         f"<td>{escape(one.name)}<td>{escape(one.harmed)}<td>{escape(one.effect)}"

@@ -2,11 +2,14 @@
 
     run.json        the options of the run
     history.jsonl   each request and answer of the clients, and notes about faults
+    errors.jsonl    each error that a client got
     applied/        the committed log, if the workload needs it
     faults.json     the faults and when they happened
     verdict.json    what was found
     index.html      all of it as a page
     junit.xml       the verdict for CI
+    created.json    the prefix in a user's bucket, or the workspace in a user's cluster, until the
+                    run has removed it
     logs/           the logs of nodes, clients and mounts
 
 While it runs, `cluster/` contains the nodes, and `running` is locked.
@@ -16,6 +19,8 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
+import secrets
 import shlex
 import shutil
 import signal
@@ -33,9 +38,14 @@ from nokv.errors import ConfigError
 from nokv.local.folder import ClusterFolder
 from nokv_campaign.disks import NEED_DISKS
 from nokv_campaign.powercut.server import unmount
+from nokv_campaign.record import ERRORS, Error
 from nokv_campaign.workloads.workload import Finding
 
 T = TypeVar("T")
+
+CREATED: Final = "created.json"
+OWN: Final = "nokv-campaign-"
+"""Begins the name of each prefix or workspace that a run creates."""
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -53,6 +63,13 @@ class Options(msgspec.Struct, frozen=True):
     """With 2, all that clients use lies on the second shard."""
     tls: bool = False
     """Whether processes use TLS. Containers always do."""
+    store: str = ""
+    """A user's bucket and prefix, as `s3://BUCKET/PREFIX`; empty: the run has its own store."""
+    endpoint: str = ""
+    region: str = ""
+    kms_key: str = ""
+    cluster: str = ""
+    """The addresses of a user's cluster; empty: the run starts its own."""
 
     @property
     def places(self) -> int:
@@ -63,12 +80,21 @@ class Options(msgspec.Struct, frozen=True):
     def command(self) -> str:
         """The command that repeats the run."""
         nemesis = f" --nemesis {','.join(self.nemesis)}" if self.nemesis else ""
-        image = f" --image {shlex.quote(self.image)}" if self.image else ""
+        work = f"--workload {self.workload}{nemesis} --time {self.time_s:g} --seed {self.seed}"
+        if self.cluster:
+            return f"nokv-campaign run --cluster {shlex.quote(self.cluster)} {work}"
+        texts = {
+            "--image": self.image,
+            "--store": self.store,
+            "--endpoint": self.endpoint,
+            "--region": self.region,
+            "--kms-key": self.kms_key,
+        }
+        given = "".join(f" {name} {shlex.quote(text)}" for name, text in texts.items() if text)
         tls = " --tls" if self.tls else ""
         return (
-            f"nokv-campaign run --hosts {self.hosts}{image}{tls} --nodes {self.nodes}"
-            f" --shards {self.shards} --workload {self.workload}{nemesis}"
-            f" --time {self.time_s:g} --seed {self.seed}"
+            f"nokv-campaign run --hosts {self.hosts}{given}{tls} --nodes {self.nodes}"
+            f" --shards {self.shards} {work}"
         )
 
 
@@ -136,6 +162,39 @@ class Run:
     def faults(self) -> tuple[Fault, ...]:
         """The faults that happened."""
         return self._load("faults.json", tuple[Fault, ...])
+
+    @property
+    def errors(self) -> list[Error]:
+        """The errors that clients got, without a last record that is incomplete."""
+        path = self.path / ERRORS
+        lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+        try:
+            return [msgspec.json.decode(line, type=Error) for line in lines]
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"{path} is damaged: {error}") from None
+
+    @property
+    def created(self) -> str:
+        """What the run has yet to remove from a user's bucket or cluster; empty if nothing."""
+        if not (self.path / CREATED).exists():
+            return ""
+        created = self._load(CREATED, str)
+        if not re.search(rf"/{OWN}[0-9a-f]{{16}}\Z", created):  # Nothing else may be removed.
+            raise ConfigError(f"{self.path / CREATED} is damaged: it names {created!r}")
+        return created
+
+    def will_create(self, parent: str) -> None:
+        """Choose a new name below a prefix or directory, and save it as `created`."""
+        self.save(CREATED, f"{parent.rstrip('/')}/{OWN}{secrets.token_hex(8)}")
+
+    def has_removed(self) -> None:
+        """Forget `created`, because it no longer exists."""
+        (self.path / CREATED).unlink()
+
+    @property
+    def workspace(self) -> str:
+        """The directory in a user's cluster that the clients use; otherwise empty."""
+        return self.created if self.options.cluster else ""
 
     @property
     def is_complete(self) -> bool:

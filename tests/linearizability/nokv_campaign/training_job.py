@@ -1,7 +1,7 @@
 """A job of the workload `checkpoints`: a coordinator and its ranks, which die at random moments.
 
 `python -m nokv_campaign.training_job CLUSTER SEED` answers each line of its input with a pair in
-JSON: `ok`, `fail` or `info`, and a text. It loads for an empty line, and saves any other.
+JSON: `ok` or the kind of an error, and a text. It loads for an empty line, and saves any other.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import random
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import nokv
 from nokv.client.pieces.read import Piece, read_pieces
@@ -37,6 +37,8 @@ DYING: Final = 0.04
 """The chance that a process is killed during one phase of a save."""
 SHARED: Final = "shared"
 """The answer to a save in which a rank has reused its frozen piece."""
+OVERTAKEN: Final = "overtaken"
+"""The error of a save that had no effect, because another job has saved a later step."""
 CONFIG: Final = nokv.ClientConfig(deadline_s=10.0, store_deadline_s=40.0, session_ttl_s=TTL_S)
 
 
@@ -51,13 +53,27 @@ def _perhaps_die(rng: random.Random) -> None:
 
 
 @contextmanager
-def _ending_at_errors() -> Iterator[None]:
-    """Log an error that a fault can cause. A traceback would count as a violation."""
-    try:
-        with suppress(EOFError):  # Another process of the job has ended.
+def _ending_at_errors(report: Callable[[NokvError], None]) -> Iterator[None]:
+    """Report an error that a fault can cause. A traceback would count as a violation."""
+    with suppress(EOFError, ConnectionError):  # Another process of the job has ended.
+        try:
             yield
-    except OSError as error:
-        print(f"the job ends: {type(error).__name__}: {error}", file=sys.stderr)
+        except NokvError as error:
+            report(error)
+
+
+def _answer(kind: str, text: str) -> None:
+    print(json.dumps([kind, text]), flush=True)
+
+
+def _answer_error(error: NokvError) -> None:
+    _answer(type(error).__name__, str(error))
+
+
+def _receive(rank: Connection) -> Any:
+    if isinstance(answer := rank.recv(), NokvError):
+        raise answer
+    return answer
 
 
 def _rank(cluster: str, rank: int, pipe: Connection, rng: random.Random) -> None:
@@ -66,7 +82,11 @@ def _rank(cluster: str, rank: int, pipe: Connection, rng: random.Random) -> None
     def write(pieces: dict[str, bytes], key: str, file: BinaryIO) -> None:
         file.write(pieces.pop(key))
 
-    with _ending_at_errors(), nokv.connect_sync(cluster, config=CONFIG) as fs:
+    def report(error: NokvError) -> None:
+        pipe.send(error)
+        pipe.recv()  # Otherwise the coordinator could not send its request, and miss the error.
+
+    with _ending_at_errors(report), nokv.connect_sync(cluster, config=CONFIG) as fs:
         while True:
             path, value, step = pipe.recv()
             _perhaps_die(rng)
@@ -83,14 +103,14 @@ def _save(fs: Client, ranks: list[Connection], value: str, rng: random.Random) -
     draft = fs.checkpoints.begin(RUN, step, ttl_s=TTL_S)
     for rank in ranks:
         rank.send((draft.path, value, step))
-    places, shared = zip(*(rank.recv() for rank in ranks), strict=True)
+    places, shared = zip(*map(_receive, ranks), strict=True)
     fs.write_bytes(f"{draft.path}/index", json.dumps([value, places]).encode())
     _perhaps_die(rng)
     try:
         fs.checkpoints.commit(draft, keep=KEEP)
-    except NokvError as error:  # InvalidArgument: another job has saved a later step.
+    except NokvError as error:
         fs.drafts.discard(draft)
-        return "fail" if isinstance(error, InvalidArgument) else "info", str(error)
+        return OVERTAKEN if isinstance(error, InvalidArgument) else type(error).__name__, str(error)
     return "ok", SHARED if any(shared) else ""
 
 
@@ -132,10 +152,10 @@ def main() -> None:
             return
         there.close()
     rng = random.Random(seed)
-    with _ending_at_errors(), nokv.connect_sync(cluster, config=CONFIG) as fs:
+    with _ending_at_errors(_answer_error), nokv.connect_sync(cluster, config=CONFIG) as fs:
         for value in map(str.strip, sys.stdin):
             answer = _save(fs, ranks, value, rng) if value else ("ok", load(fs))
-            print(json.dumps(answer), flush=True)
+            _answer(*answer)
 
 
 if __name__ == "__main__":

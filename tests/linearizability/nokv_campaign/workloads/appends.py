@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
-from nokv.errors import NokvError
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.files import call
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 PATH: Final = "appends/log"
 SIZES: Final = {30: 70, 3_000: 25, 70_000: 5}
@@ -31,31 +31,40 @@ class Appends(Workload):
         """client -> the last line that it has appended."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
-        await client.fs.create(f"/{PATH}")
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
+        await client.fs.create(client.path(f"/{PATH}"))
 
     async def step(self, client: Client) -> None:
         size = client.rng.choices(list(SIZES), list(SIZES.values()))[0]
         chance = client.rng.random()
         if chance < 0.1 and client.name in self._last:
             await self._read(client, self._last[client.name])
-            return
-        name = client.new_value()
-        with suppress(NokvError):  # It could not open the file.
-            if client.mount is None:
-                work = client.fs.append(f"/{PATH}", line(name, size))
-                done = await client.do("write", THERE, work, key=name) is not None
-            else:
-                done = await self._append_in_mount(client, name, size, close=chance < 0.5)
-            if done:
-                self._last[client.name] = name
+        else:
+            await self._append(client, size, close=chance < 0.5)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        appends = [partial(self._append, client, max(SIZES), close=one) for one in (True, False)]
+        return [*appends, appends[0], lambda: self._read(client, self._last[client.name])]
 
     async def finish(self, client: Client) -> None:
-        work = client.fs.read_bytes(f"/{PATH}")
+        work = client.fs.read_bytes(client.path(f"/{PATH}"))
         data = await client.do("read", None, work, key="the file", shown=lambda _: None)
-        found = count(data or b"")
+        if data is None:
+            return
+        found = count(data)
         for name in dict.fromkeys([*client.recorder.written(), *found]):
             client.note("read", found.get(name), key=name)
+
+    async def _append(self, client: Client, size: int, *, close: bool) -> None:
+        name = client.new_value()
+        with client.attempt("open"):
+            if client.mount is None:
+                work = client.fs.append(client.path(f"/{PATH}"), line(name, size))
+                done = await client.do("write", THERE, work, key=name) is not None
+            else:
+                done = await self._append_in_mount(client, name, size, close=close)
+            if done:
+                self._last[client.name] = name
 
     async def _append_in_mount(self, client: Client, name: str, size: int, *, close: bool) -> bool:
         """Append a line. It must be stored when fsync(2) or close(2) returns."""
@@ -88,7 +97,7 @@ class Appends(Workload):
     async def _read(self, client: Client, last: str) -> None:
         async def read() -> str | None:
             if client.mount is None:
-                data = await client.fs.read_bytes(f"/{PATH}")
+                data = await client.fs.read_bytes(client.path(f"/{PATH}"))
             else:
                 data = await call((client.mount / PATH).read_bytes)
                 # The file may have grown since the program asked for its size.

@@ -11,22 +11,25 @@ import os
 import sys
 from asyncio.subprocess import PIPE, Process
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import nokv
 from nokv.client import reserved
-from nokv.errors import InvalidArgument, NotFound, OutcomeUnknown
+from nokv.errors import NotFound
 from nokv_campaign import training_job
 from nokv_campaign.mounts import TIED
-from nokv_campaign.record import Client
-from nokv_campaign.training_job import RUN, SHARED
+from nokv_campaign.record import Client, DoorError, DoorOutcomeUnknown
+from nokv_campaign.training_job import OVERTAKEN, RUN, SHARED
 from nokv_campaign.workloads.collector import COLLECT_S, EXACT, compare_objects
-from nokv_campaign.workloads.workload import Workload, was_read
+from nokv_campaign.workloads.workload import Step, Workload, was_read
 
 LATEST: Final = "latest"
 REQUESTS: Final = 8
 """Of a job that is not killed."""
+JOB: Final = "a training job"
+KILLED: Final = "killed"
 
 
 class Checkpoints(Workload):
@@ -34,19 +37,22 @@ class Checkpoints(Workload):
 
     top = os.path.split(RUN)[0]
 
+    needs_cluster = True
+    expected = frozenset({KILLED, OVERTAKEN})
+
     async def begin(self, client: Client) -> None:
         await client.fs.mkdir(RUN, parents=True)
         for key, value in {LATEST: "", SHARED: SHARED, "drafts": 0, "objects": EXACT}.items():
             client.note("write", value, key=key)
 
-    async def step(self, client: Client) -> None:
+    async def step(self, client: Client, requests: int = REQUESTS) -> None:
         command = "-m", training_job.__name__, client.cluster, str(client.rng.getrandbits(64))
         job = await asyncio.create_subprocess_exec(
             *TIED, sys.executable, *command, stdin=PIPE, stdout=PIPE
         )
         assert job.stdin is not None
         assert job.stdout is not None
-        for number in range(REQUESTS):
+        for number in range(requests):
             if job.stdout.at_eof():
                 break
             if number % 2 == 0:
@@ -57,6 +63,9 @@ class Checkpoints(Workload):
                 client.note("read", SHARED, key=SHARED)
         job.stdin.close()
         await job.wait()
+
+    def last_steps(self, client: Client) -> list[Step]:
+        return [partial(self.step, client, requests=2)]
 
     async def finish(self, client: Client) -> None:
         def load() -> str:
@@ -80,9 +89,10 @@ async def _ask(job: Process, request: str) -> str:
     assert job.stdin is not None
     assert job.stdout is not None
     job.stdin.write(f"{request}\n".encode())
-    kind, text = json.loads(await job.stdout.readline() or '["info", "the job has died"]')
+    line = await job.stdout.readline()
+    kind, text = json.loads(line) if line else (KILLED, "the job has died")
     if kind != "ok":
-        raise InvalidArgument(text) if kind == "fail" else OutcomeUnknown(text)
+        raise (DoorError if kind == OVERTAKEN else DoorOutcomeUnknown)(JOB, kind, text)
     return str(text)
 
 

@@ -7,16 +7,17 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
-from nokv.errors import NotFound
+from nokv.errors import NotFound, UploadFailed
 from nokv.testing.evidence import compare_bucket
 from nokv.testing.harness import Harness
 from nokv.types.formats import REPACK_FORMAT
 from nokv.types.space import HoldsReply, ListHolds, Range, is_sparse
 from nokv.types.values import StoredObject
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 NAMES: Final = ("a", "b", "c", "d")
 KEPT: Final = "kept"
@@ -54,16 +55,16 @@ asyncio.run(main())
 def _upload_and_die(cluster: str) -> str:
     """Start a client that uploads a file, and kill it before the file gets its name.
 
-    Return its output. It has none if it could not upload, because the cluster was away.
+    Return its output. Raises UploadFailed if it has ended by itself.
     """
     pipe = subprocess.PIPE
     command = (sys.executable, "-c", DYING, cluster)
-    with subprocess.Popen(
-        command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True
-    ) as process:
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
         assert process.stdout is not None
         line = process.stdout.readline()
         process.kill()
+        if not line:
+            raise UploadFailed(process.communicate()[1][-200:])
     return line.strip()
 
 
@@ -75,6 +76,7 @@ class Collector(Workload):
     """Every object that a file needs exists, and at the end there are no others."""
 
     top = "/collector"
+    needs_cluster = True
 
     def __init__(self, die: Callable[[str], Awaitable[str]] = _die) -> None:
         self._die = die
@@ -100,8 +102,7 @@ class Collector(Workload):
         elif kind == "thin":
             await self._thin_pack(client)
         elif kind == "snapshot":
-            work = client.fs.snapshots.create("/collector", client.new_value(), ttl_s=1.0)
-            await client.do("write", "snapshot", work, key=client.new_value())
+            await self._snapshot(client)
         elif kind == "die" and not self._dying:
             self._dying = True
             key = client.new_value()
@@ -109,6 +110,15 @@ class Collector(Workload):
             self._dying = False
         else:
             await self._read(client, other, client.rng.choice(READ_PAUSES_S) * client.rng.random())
+
+    def last_steps(self, client: Client) -> list[Step]:
+        name = client.rng.choice(NAMES)
+        return [
+            partial(self._write, client, name),
+            partial(self._read, client, name),
+            partial(self._remove_tree, client),
+            partial(self._snapshot, client),
+        ]
 
     async def finish(self, client: Client) -> None:
         for name in (*NAMES, KEPT):
@@ -132,6 +142,10 @@ class Collector(Workload):
                 return (await file.read()).decode().rstrip()
 
         await client.do("read", None, read(), key=name, shown=str)
+
+    async def _snapshot(self, client: Client) -> None:
+        work = client.fs.snapshots.create("/collector", client.new_value(), ttl_s=1.0)
+        await client.do("write", "snapshot", work, key=client.new_value())
 
     async def _thin_pack(self, client: Client) -> None:
         """Publish a pack and remove most of it, so that the worker rewrites it."""

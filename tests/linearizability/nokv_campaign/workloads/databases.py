@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from nokv.errors import LockHeld, NokvError, OutcomeUnknown
-from nokv_campaign.record import Client
+from nokv.errors import LockHeld
+from nokv_campaign.record import MOUNT, Client, DoorOutcomeUnknown
 from nokv_campaign.workloads.files import call
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 T = TypeVar("T")
 
@@ -36,22 +36,36 @@ class Databases(Workload):
 
     mount_options = ("--cache-locks",)
 
+    expected = frozenset({"LockHeld", "SQLITE_BUSY"})
+
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
         with closing(sqlite3.connect(":memory:")) as db:
             db.execute("create table counter as select 0 as n")
             for name in NAMES:
-                work = client.fs.write_bytes(f"{self.top}/{name}", db.serialize())
+                work = client.fs.write_bytes(client.path(f"{self.top}/{name}"), db.serialize())
                 await client.do("write", 0, work, key=name)
 
     async def step(self, client: Client) -> None:
         name = client.rng.choice(NAMES)
         holds_s = client.rng.choices(HOLD_S, k=client.rng.randint(1, BURST))
+        await self._use(client, name, holds_s)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        """Change each database, so that `finish` meets no lock or journal of a killed mount."""
+        names = client.rng.sample(NAMES, len(NAMES))
+        return [partial(self._use, client, name, [0.0]) for name in names]
+
+    async def finish(self, client: Client) -> None:
+        for name in NAMES:
+            await client.do("read", None, self._read(client, name), key=name, shown=int)
+
+    async def _use(self, client: Client, name: str, holds_s: list[float]) -> None:
         if client.mount is None:
             await client.do("read", None, self._read(client, name), key=name, shown=int)
             await asyncio.sleep(max(holds_s))
             return
-        with suppress(NokvError):  # It is not mounted, or did not get the lock.
+        with client.attempt(f"begin {name}"):
             db = await _call(partial(_connect, client.mount / FOLDER / name))
             try:
                 for hold_s in holds_s:
@@ -59,10 +73,6 @@ class Databases(Workload):
                         break
             finally:
                 await _call(db.close)
-
-    async def finish(self, client: Client) -> None:
-        for name in NAMES:
-            await client.do("read", None, self._read(client, name), key=name, shown=int)
 
     async def _count(
         self, client: Client, db: sqlite3.Connection, name: str, hold_s: float
@@ -79,7 +89,7 @@ class Databases(Workload):
 
     async def _read(self, client: Client, name: str) -> int:
         """Read a database with the SDK, under a lock that keeps all writers out."""
-        fs, path = client.fs, f"{self.top}/{name}"
+        fs, path = client.fs, client.path(f"{self.top}/{name}")
         async with fs.lock(path, span=(0, 0), shared=True, timeout_s=BUSY_S) as lock:
             if await fs.exists(f"{path}-journal"):
                 raise LockHeld("the next program on a mount rolls a transaction back")
@@ -102,4 +112,4 @@ async def _call(work: Callable[[], T]) -> T:
     try:
         return await call(work)
     except sqlite3.DatabaseError as error:  # it reports EIO as corruption too
-        raise OutcomeUnknown(str(error)) from error
+        raise DoorOutcomeUnknown(MOUNT, error.sqlite_errorname, str(error)) from error

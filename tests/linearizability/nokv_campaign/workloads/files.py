@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable
 from typing import TypeVar
 
-from nokv.errors import NotFound, OutcomeUnknown
+from nokv_campaign.record import MOUNT, DoorError, DoorOutcomeUnknown
 
 T = TypeVar("T")
 
@@ -16,15 +17,16 @@ async def call(work: Callable[[], T]) -> T:
     """Run system calls, which may block.
 
     Raises:
-        NotFound: the directory is not mounted at the moment.
-        OutcomeUnknown: a call failed. What the others wrote may be stored or not.
+        DoorError: a name is missing, for example because the directory is not mounted.
+        DoorOutcomeUnknown: a call failed. What the others wrote may be stored or not.
     """
     try:
         return await asyncio.to_thread(work)
     except FileNotFoundError as error:
-        raise NotFound(str(error)) from error
+        raise DoorError(MOUNT, "ENOENT", str(error)) from error
     except OSError as error:
-        raise OutcomeUnknown(f"{type(error).__name__}: {error}") from error
+        kind = errno.errorcode.get(error.errno or 0, type(error).__name__)
+        raise DoorOutcomeUnknown(MOUNT, kind, str(error)) from error
 
 
 async def below(directory: str, work: Callable[[int], T]) -> T:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-from contextlib import suppress
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 from nokv.client.files.locks import AsyncLock
-from nokv.errors import GenerationMismatch, NokvError
+from nokv.errors import GenerationMismatch
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.files import call
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 FOLDER: Final = "locks"
 TURN: Final = "turn"
@@ -30,37 +29,54 @@ class Locks(Workload):
 
     mounts = 2
 
+    expected = frozenset({"LockHeld"})
+
     def __init__(self) -> None:
         self._fds: dict[str, int] = {}
         """Counters that this client has open on its mount."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
-        await client.fs.create(f"/{FOLDER}/{TURN}")
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
+        await client.fs.create(client.path(f"/{FOLDER}/{TURN}"))
         for name in COUNTERS:
-            work = client.fs.write_bytes(f"/{FOLDER}/{name}", b"0")
+            work = client.fs.write_bytes(client.path(f"/{FOLDER}/{name}"), b"0")
             await client.do("write", 0, work, key=name)
 
     async def step(self, client: Client) -> None:
         name = client.rng.choice((TURN, *COUNTERS))
         hold_s = client.rng.uniform(0.0, HOLD_S)
-        with suppress(NokvError):  # It did not get the lock.
+        with client.attempt(f"lock {name}"):
             if name == TURN:
                 await self._take_turn(client, hold_s)
             elif client.mount is None:
                 await self._count(client, name, hold_s)
             else:
-                await self._count_in_mount(client, client.mount / FOLDER / name, hold_s)
+                await self._count_in_mount(client, name, hold_s, syncs=client.rng.random() < 0.2)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        async def close(name: str) -> None:
+            if name in self._fds:
+                await call(partial(os.close, self._fds.pop(name)))
+
+        async def count(name: str) -> None:
+            if client.mount is None:
+                await self._count(client, name, 0.0)
+                return
+            await close(name)
+            await self._count_in_mount(client, name, 0.0, syncs=True)
+            await close(name)
+
+        return [partial(self._take_turn, client, 0.0), *(partial(count, one) for one in COUNTERS)]
 
     async def finish(self, client: Client) -> None:
         for name in COUNTERS:
-            work = client.fs.read_bytes(f"/{FOLDER}/{name}")
+            work = client.fs.read_bytes(client.path(f"/{FOLDER}/{name}"))
             await client.do("read", None, work, key=name, shown=int)
 
     async def _take_turn(self, client: Client, hold_s: float) -> None:
         """Write down who has the lock. It must be the same client as long as the lock is held."""
         value = client.new_value()
-        lock = client.fs.lock(f"/{FOLDER}/{TURN}", timeout_s=WAIT_S)
+        lock = client.fs.lock(client.path(f"/{FOLDER}/{TURN}"), timeout_s=WAIT_S)
 
         async def acquire() -> AsyncLock:
             await lock.acquire()
@@ -78,7 +94,7 @@ class Locks(Workload):
 
     async def _count(self, client: Client, name: str, hold_s: float) -> None:
         """Count under a lock of the client. The generation refuses an owner that has lost it."""
-        path = f"/{FOLDER}/{name}"
+        path = client.path(f"/{FOLDER}/{name}")
         span = None if name == "flock" else (0, 0)
         async with client.fs.lock(path, span=span, timeout_s=WAIT_S):
             async with client.fs.open(path) as file:
@@ -89,11 +105,14 @@ class Locks(Workload):
             change = [number, number + 1]
             await client.do("cas", change, work, key=name, missed=GenerationMismatch)
 
-    async def _count_in_mount(self, client: Client, path: Path, hold_s: float) -> None:
+    async def _count_in_mount(
+        self, client: Client, name: str, hold_s: float, *, syncs: bool
+    ) -> None:
         """Count under a lock of the kernel. The mount refuses an owner that has lost it."""
-        lock = fcntl.flock if path.name == "flock" else fcntl.lockf
-        with_sync = client.rng.random() < 0.2
-        fd = self._fds.pop(path.name, None)
+        assert client.mount is not None
+        path = client.mount / FOLDER / name
+        lock = fcntl.flock if name == "flock" else fcntl.lockf
+        fd = self._fds.pop(name, None)
         if fd is None:
             fd = await call(lambda: os.open(path, os.O_RDWR))
 
@@ -103,7 +122,7 @@ class Locks(Workload):
 
         def write(number: int) -> int:
             os.pwrite(fd, str(number).encode(), 0)
-            if with_sync:
+            if syncs:
                 os.fsync(fd)
             lock(fd, fcntl.LOCK_UN)
             return number
@@ -112,8 +131,8 @@ class Locks(Workload):
             number = await call(count)
             await asyncio.sleep(hold_s)
             work = call(lambda: write(number + 1))
-            if await client.do("cas", [number, number + 1], work, key=path.name):
-                self._fds[path.name] = fd
+            if await client.do("cas", [number, number + 1], work, key=name):
+                self._fds[name] = fd
         finally:
-            if path.name not in self._fds:
+            if name not in self._fds:
                 await call(lambda: os.close(fd))

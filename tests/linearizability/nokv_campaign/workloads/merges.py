@@ -6,16 +6,16 @@ project since the clone was made, and must keep the changes of all other project
 
 from __future__ import annotations
 
-from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from nokv.client.fs import AsyncClient
 from nokv.client.reads import ReadHandle
-from nokv.errors import NokvError, NotFound
+from nokv.errors import NotFound
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload, was_read
+from nokv_campaign.workloads.workload import Step, Workload, was_read
 
 TOP: Final = "/merges"
 REPOSITORY: Final = f"{TOP}/repository"
@@ -32,31 +32,32 @@ class Merges(Workload):
 
     top = TOP
 
+    expected = frozenset({"MergeConflict", "PredicateFailed"})
+
     def __init__(self) -> None:
-        self._clones = defaultdict[str, list[str]](list)
+        self._clones: dict[str, list[str]] = {}
         """client -> the clones that it has yet to delete."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(TOP, exist_ok=True)
-        await client.fs.workspaces.create(REPOSITORY)
+        await client.fs.mkdir(client.path(TOP), exist_ok=True)
+        await client.fs.workspaces.create(client.path(REPOSITORY))
         client.note("write", ONCE, key=LOG)
         for project in PROJECTS:
             value = client.new_value()
-            work = _write(client.fs, REPOSITORY, project, value)
+            work = _write(client.fs, client.path(REPOSITORY), project, value)
             await client.do("write", value, work, key=project)
 
     async def step(self, client: Client) -> None:
         project, chance = client.rng.choice(list(PROJECTS)), client.rng.random()
         if chance < 0.4:
             await self._read(client, project)
-            return
-        clones = self._clones[client.name]
-        with suppress(NokvError):  # It could not prepare the merge.
-            while clones:
-                with suppress(NotFound):
-                    await client.fs.workspaces.delete(clones[-1])
-                clones.pop()
-            await self._merge(client, project, twice=chance < 0.6)
+        else:
+            await self._change(client, project, twice=chance < 0.6)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        project = list(PROJECTS)[client.number % len(PROJECTS)]
+        change = partial(self._change, client, project, twice=True)
+        return [change, partial(self._read, client, project)]
 
     async def finish(self, client: Client) -> None:
         for project in PROJECTS:
@@ -66,29 +67,40 @@ class Merges(Workload):
     def is_void(cls, history: Path) -> bool:
         return not was_read(history, LOG)
 
+    async def _change(self, client: Client, project: str, *, twice: bool) -> None:
+        with client.attempt("prepare a merge"):
+            if client.name not in self._clones:
+                self._clones[client.name] = await _left_by_killed(client)
+            clones = self._clones[client.name]
+            while clones:
+                with suppress(NotFound):
+                    await client.fs.workspaces.delete(clones[-1])
+                clones.pop()
+            await self._merge(client, project, twice=twice)
+
     async def _read(self, client: Client, project: str) -> None:
         async def read() -> str:
-            async with client.fs.pinned(REPOSITORY) as view:
-                return await value_of(view, REPOSITORY, project)
+            async with client.fs.pinned(client.path(REPOSITORY)) as view:
+                return await value_of(view, client.path(REPOSITORY), project)
 
         await client.do("read", None, read(), key=project, shown=str)
 
     async def _merge(self, client: Client, project: str, *, twice: bool) -> None:
         fs, value = client.fs, client.new_value()
-        clone = f"{TOP}/{value}"
+        repository, clone = client.path(REPOSITORY), client.path(f"{TOP}/{client.number}-{value}")
         self._clones[client.name].append(clone)
 
         async def make_clone() -> str:
-            await fs.clone(REPOSITORY, clone, keep_base=True)
+            await fs.clone(repository, clone, keep_base=True)
             return await value_of(fs, clone, project)
 
         async def merge() -> int:
-            return (await fs.merge(clone, REPOSITORY, message=value, keep_s=KEEP_S)).id
+            return (await fs.merge(clone, repository, message=value, keep_s=KEEP_S)).id
 
         async def count(merged: int) -> str:
             if twice:  # The clone has nothing new.
                 await merge()
-            log = await fs.log(REPOSITORY)
+            log = await fs.log(repository)
             found = [one.id for one in log.entries if one.message == value]
             is_dropped = not found and log.dropped and merged < log.entries[-1].id
             return ONCE if found == [merged] or is_dropped else f"merge {merged} as {found}"
@@ -101,6 +113,13 @@ class Merges(Workload):
         merged = await client.do("cas", [old, value], merge(), key=project)
         if merged is not None:
             await client.do("read", None, count(merged), key=LOG, shown=str)
+
+
+async def _left_by_killed(client: Client) -> list[str]:
+    """Return the clones of a client's predecessors, which would add up to the limit of a volume."""
+    top = client.path(TOP)
+    names = await client.fs.listdir(top) if client.number else []
+    return [f"{top}/{name}" for name in names if name.startswith(f"{client.number}-")]
 
 
 def _files(project: str, value: str) -> dict[str, bytes]:

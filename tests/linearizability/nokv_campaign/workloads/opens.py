@@ -6,17 +6,16 @@ import asyncio
 import json
 import os
 from collections.abc import Awaitable
-from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from nokv.errors import NokvError, NotFound
+from nokv.errors import NotFound
 from nokv.mounts import STATS_XATTR
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.files import below
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 TOP: Final = "/opens"
 GROUPS: Final = tuple(f"group-{number}" for number in range(12))
@@ -30,6 +29,8 @@ OBJECT_BYTES: Final = range(16_000, 21_001)
 
 CHANGING: Final = 0.003
 """The share of steps on a mount that change a file."""
+CHANGES: Final = {"write": 30, "rename": 15, "unlink": 15, "publish": 20, "rollback": 20}
+"""Of a client without a mount, and their weights."""
 CHANGE_S: Final = 0.6
 """Between two changes by a client without a mount."""
 KEEP_S: Final = 60.0
@@ -52,16 +53,20 @@ class Opens(Workload):
 
     mount_options = ("--cache-metadata",)
 
+    # Another client has removed the name, or replaced its directory.
+    expected = frozenset({"ENOENT", "ESTALE", "NotFound"})
+
     def __init__(self) -> None:
         self._writers: dict[str, list[Client]] = {}
         """client -> a process of the history for each file that one command changes."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(TOP, exist_ok=True)
+        await client.fs.mkdir(client.path(TOP), exist_ok=True)
         for group in GROUPS:
             values = _first_values(group)
-            await client.fs.publish(f"{TOP}/{group}", _files(group, values))
-            await client.fs.snapshots.create(f"{TOP}/{group}", group)
+            top = client.path(f"{TOP}/{group}")
+            await client.fs.publish(top, _files(group, values))
+            await client.fs.snapshots.create(top, client.snapshot_name(group))
             for path, value in values.items():
                 client.note("write", value, key=path)
 
@@ -70,24 +75,36 @@ class Opens(Workload):
         path = f"{rng.choice(GROUPS)}/{rng.choice(LEAVES)}/{rng.choice(list(FIRST))}"
         chance, kind = rng.random(), rng.random()
         if client.mount is None:
-            await self._change(client, path, kind)
+            await self._change(client, path, *rng.choices(list(CHANGES), list(CHANGES.values())))
             await asyncio.sleep(CHANGE_S)
         elif chance < CHANGING:
-            value = ABSENT if kind < 0.3 else client.new_value()
-            work = below(f"{client.mount}{TOP}", lambda top: _replace(top, path, value))
-            await client.do("write", value, work, key=path)
+            await _write_on_mount(client, path, ABSENT if kind < 0.3 else client.new_value())
         elif chance < CHANGING + COUNTING:
-            with suppress(NokvError):  # It is not mounted at the moment.
+            with client.attempt("counters"):
                 mount, counters = await below(f"{client.mount}{TOP}", _counters)
                 client.note("write", counters, key=f"{COUNTERS}{mount}")
         else:
-            found = below(f"{client.mount}{TOP}", lambda top: _read(top, path, lists=kind < 0.2))
-            await client.do("read", None, found, key=path, shown=str)
+            await _read_on_mount(client, path, lists=kind < 0.2)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        paths = [f"{group}/{LEAVES[0]}/object" for group in GROUPS]
+        own = paths[client.number]
+
+        async def change() -> None:
+            if client.mount is None:
+                for kind in CHANGES:
+                    await self._change(client, own, kind)
+            else:
+                await _write_on_mount(client, own, client.new_value())
+                await _write_on_mount(client, own, ABSENT)
+
+        reads = [partial(_read_on_mount, client, path, lists=True) for path in paths]
+        return [change, *reads] if client.mount else [change]
 
     async def finish(self, client: Client) -> None:
         async def read(path: str) -> str:
             try:
-                return _value(path, await client.fs.read_bytes(f"{TOP}/{path}"))
+                return _value(path, await client.fs.read_bytes(client.path(f"{TOP}/{path}")))
             except NotFound:
                 return ABSENT
 
@@ -99,28 +116,30 @@ class Opens(Workload):
     def is_void(cls, history: Path) -> bool:
         return hit_share(history) < HITS_MIN
 
-    async def _change(self, client: Client, path: str, kind: float) -> None:
+    async def _change(self, client: Client, path: str, kind: str) -> None:
         fs, value, directory = client.fs, client.new_value(), path.rpartition("/")[0]
 
         async def rename() -> None:
-            source = f"{TOP}/{GROUPS[0]}/{value}"
+            source = client.path(f"{TOP}/{GROUPS[0]}/{value}")
             await fs.write_bytes(source, _body(path, value))
-            await fs.rename(source, f"{TOP}/{path}")
+            await fs.rename(source, client.path(f"{TOP}/{path}"))
 
-        if kind < 0.3:
-            work = fs.write_bytes(f"{TOP}/{path}", _body(path, value))
+        if kind == "write":
+            work = fs.write_bytes(client.path(f"{TOP}/{path}"), _body(path, value))
             await client.do("write", value, work, key=path)
-        elif kind < 0.45:
+        elif kind == "rename":
             await client.do("write", value, rename(), key=path)
-        elif kind < 0.6:
-            await client.do("write", ABSENT, fs.unlink(f"{TOP}/{path}"), key=path)
-        elif kind < 0.8:
+        elif kind == "unlink":
+            await client.do("write", ABSENT, fs.unlink(client.path(f"{TOP}/{path}")), key=path)
+        elif kind == "publish":
             values = {f"{directory}/{name}": value for name in FIRST} | {path: ABSENT}
-            published = fs.publish(f"{TOP}/{directory}", _files(directory, values), "replace")
+            files = _files(directory, values)
+            published = fs.publish(client.path(f"{TOP}/{directory}"), files, "replace")
             await self._write_all(client, values, published)
         else:
             group = path.partition("/")[0]
-            rolled_back = fs.rollback(f"{TOP}/{group}", group, keep_s=KEEP_S)
+            snapshot = client.snapshot_name(group)
+            rolled_back = fs.rollback(client.path(f"{TOP}/{group}"), snapshot, keep_s=KEEP_S)
             await self._write_all(client, _first_values(group), rolled_back)
 
     async def _write_all(
@@ -129,9 +148,7 @@ class Opens(Workload):
         """Record one command as a write of each file that it changes."""
         writers = self._writers.setdefault(client.name, [])
         while len(writers) < len(values):
-            writers.append(
-                Client(client.name, client.cluster, client.fs, client.rng, client.recorder)
-            )
+            writers.append(client.another_process())
         invoked, started = asyncio.Barrier(len(values)), cache(lambda: asyncio.ensure_future(work))
 
         async def shared() -> None:
@@ -140,6 +157,16 @@ class Opens(Workload):
 
         writes = zip(writers, values.items(), strict=False)
         await asyncio.gather(*(one.do("write", v, shared(), key=key) for one, (key, v) in writes))
+
+
+async def _write_on_mount(client: Client, path: str, value: str) -> None:
+    work = below(f"{client.mount}{TOP}", lambda top: _replace(top, path, value))
+    await client.do("write", value, work, key=path)
+
+
+async def _read_on_mount(client: Client, path: str, *, lists: bool) -> None:
+    found = below(f"{client.mount}{TOP}", lambda top: _read(top, path, lists=lists))
+    await client.do("read", None, found, key=path, shown=str)
 
 
 def hit_share(history: Path) -> float:

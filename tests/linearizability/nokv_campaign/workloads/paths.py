@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from nokv.errors import NokvError, NotFound
+from nokv.errors import NotFound
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.files import below
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 TOP: Final = "/paths"
 ABSENT: Final = "absent"
@@ -36,55 +36,63 @@ class Paths(Workload):
     mounts = 2
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(TOP, exist_ok=True)
+        await client.fs.mkdir(client.path(TOP), exist_ok=True)
         for path in SHARED:
-            await client.fs.mkdir(f"{TOP}/{path.partition('/')[0]}")
-            await client.fs.create(f"{TOP}/{path}")
-            await client.do("write", 0, client.fs.utime(f"{TOP}/{path}", mtime_ns=0), key=path)
+            await client.fs.mkdir(client.path(f"{TOP}/{path.partition('/')[0]}"))
+            await client.fs.create(client.path(f"{TOP}/{path}"))
+            work = client.fs.utime(client.path(f"{TOP}/{path}"), mtime_ns=0)
+            await client.do("write", 0, work, key=path)
 
     async def step(self, client: Client) -> None:
-        path, ns = client.rng.choice(SHARED), client.rng.randrange(1 << 30)
-        if client.mount is None:
-            await client.do("write", ns, client.fs.utime(f"{TOP}/{path}", mtime_ns=ns), key=path)
-            await asyncio.sleep(PAUSE_S)
-            return
-        await client.do("write", ns, _on_mount(client, _touch, path, ns), key=path)
-        job = f"{client.name}/{client.new_value()}"
-        try:
-            await _run_job(client, job)
-        except NokvError:  # The outcome is unknown, so nobody uses this job again.
-            await asyncio.sleep(PAUSE_S)
+        await self._change(client, [client.rng.random() < 0.5 for _ in range(ROUNDS)])
+
+    def last_steps(self, client: Client) -> list[Step]:
+        return [partial(self._change, client, [True, False] * (ROUNDS // 2))]
 
     async def finish(self, client: Client) -> None:
         for path in SHARED:
             await client.do("read", None, _stored(client, path), key=path, shown=_same)
 
+    async def _change(self, client: Client, appends: list[bool]) -> None:
+        path, ns = client.rng.choice(SHARED), client.rng.randrange(1 << 30)
+        if client.mount is None:
+            work = client.fs.utime(client.path(f"{TOP}/{path}"), mtime_ns=ns)
+            await client.do("write", ns, work, key=path)
+            await asyncio.sleep(PAUSE_S)
+            return
+        await client.do("write", ns, _on_mount(client, _touch, path, ns), key=path)
+        job = f"{client.name}/{client.new_value()}"
+        errors = len(client.errors)
+        with client.attempt(f"job {job}"):  # After an error, nobody uses this job again.
+            await _run_job(client, job, appends)
+        if len(client.errors) > errors:
+            await asyncio.sleep(PAUSE_S)
 
-async def _run_job(client: Client, job: str) -> None:
-    """Change a file, and move its directory. The SDK acts as the other machine."""
+
+async def _run_job(client: Client, job: str, appends: list[bool]) -> None:
+    """In each round, append to a file or move its directory. The SDK is the other machine."""
     fs, rng, size = client.fs, client.rng, 0
     here, gone = f"{job}/tmp", f"{job}/final"
     await _on_mount(client, os.makedirs, here)
     await _on_mount(client, os.mknod, f"{here}/result")
-    for number in range(ROUNDS):
+    for number, is_append in enumerate(appends):
         is_own = number < ROUNDS // 2 or rng.random() < 0.3
-        if rng.random() < 0.5:
+        if is_append:
             size += 1
             if is_own:
                 await _on_mount(client, _append, f"{here}/result")
             else:
-                await fs.append(f"{TOP}/{here}/result", b"x")
+                await fs.append(client.path(f"{TOP}/{here}/result"), b"x")
         else:
             if is_own:
                 await _on_mount(client, _move, here, gone.rpartition("/")[2])
             else:
-                await _move_elsewhere(client, f"{TOP}/{here}", f"{TOP}/{gone}")
+                await _move_elsewhere(client, here, gone)
             here, gone = gone, here
         path, outdated = f"{here}/result", f"{gone}/result"
         client.note("write", size, key=path)
         client.note("write", ABSENT, key=outdated)
-        with suppress(NotFound):
-            await _on_mount(client, rng.choice(_HARMFUL), outdated)
+        if await _on_mount(client, _finds, outdated, rng.choice(_HARMFUL)):
             client.note("read", "a file that was changed", key=outdated)
         await client.do("read", None, _stored(client, path), key=path, shown=_same)
         for one in (outdated, path, path, rng.choice(SHARED)):
@@ -93,6 +101,7 @@ async def _run_job(client: Client, job: str) -> None:
 
 async def _move_elsewhere(client: Client, old: str, new: str) -> None:
     """Return once a move is visible. Its answer waits until the mount's kernel asks again."""
+    old, new = client.path(f"{TOP}/{old}"), client.path(f"{TOP}/{new}")
     moving = asyncio.create_task(client.fs.rename(old, new))
     try:
         while not await client.fs.exists(new):
@@ -110,7 +119,7 @@ def _same(value: object) -> object:
 
 async def _stored(client: Client, path: str) -> int | str:
     try:
-        attr = await client.fs.stat(f"{TOP}/{path}")
+        attr = await client.fs.stat(client.path(f"{TOP}/{path}"))
     except NotFound:
         return ABSENT
     return attr.mtime_ns if path in SHARED else attr.size
@@ -136,6 +145,14 @@ def _stat(path: Path, field: str) -> object:
         return getattr(path.stat(), field)
     except FileNotFoundError:
         return ABSENT
+
+
+def _finds(path: Path, change: Callable[[Path], object]) -> bool:
+    try:
+        change(path)
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def _touch(path: Path, ns: int) -> None:

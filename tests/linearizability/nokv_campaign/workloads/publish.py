@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import Final
 
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 SIZES: Final = {"meta.json": 40, "a.bin": 3_000, "b/c.bin": 9_000, "b/d.bin": 60_000}
 """The large ones are objects in the store."""
@@ -20,7 +21,7 @@ class Publish(Workload):
     top = TOP
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
         await self._publish(client)
 
     async def step(self, client: Client) -> None:
@@ -29,19 +30,23 @@ class Publish(Workload):
         else:
             await self._read(client)
 
+    def last_steps(self, client: Client) -> list[Step]:
+        return [partial(self._publish, client), partial(self._read, client)]
+
     async def finish(self, client: Client) -> None:
         await self._read(client)
 
     async def _publish(self, client: Client) -> None:
         value = client.new_value()
         files = {name: body(name, value) for name in SIZES}
-        work = client.fs.publish(PATH, files, "replace")
+        work = client.fs.publish(client.path(PATH), files, "replace")
         await client.do("write", value, work, key="published")
 
     async def _read(self, client: Client) -> None:
         async def read() -> str:
-            async with client.fs.pinned(self.top) as view:
-                found = {name: await view.read_bytes(f"{PATH}/{name}") for name in SIZES}
+            path = client.path(PATH)
+            async with client.fs.pinned(client.path(self.top)) as view:
+                found = {name: await view.read_bytes(f"{path}/{name}") for name in SIZES}
             return describe(found)
 
         await client.do("read", None, read(), key="published", shown=str)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from nokv.errors import GenerationMismatch
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 KEYS: Final = ("a", "b", "c", "d", "e")
 
@@ -15,13 +16,14 @@ class Registers(Workload):
     """Reads, writes and conditional writes of a file are linearizable."""
 
     top = "/registers"
+    needs_store = False
 
     def __init__(self) -> None:
         self._seen: dict[tuple[str, str], tuple[int, str]] = {}
         """(client, key) -> the generation and value that the client saw last."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
         for key in KEYS:
             await self._write(client, key, client.new_value())
 
@@ -37,13 +39,26 @@ class Registers(Workload):
         else:
             await self._read(client, key)
 
+    def last_steps(self, client: Client) -> list[Step]:
+        key = client.rng.choice(KEYS)
+
+        async def replace() -> None:
+            generation, old = self._seen[client.name, key]
+            await self._write(client, key, client.new_value(), old, generation)
+
+        return [
+            lambda: self._write(client, key, client.new_value()),
+            partial(self._read, client, key),
+            replace,
+        ]
+
     async def finish(self, client: Client) -> None:
         for key in KEYS:
             await self._read(client, key)
 
     async def _read(self, client: Client, key: str) -> None:
         async def read() -> tuple[int, str]:
-            async with client.fs.open(f"/registers/{key}") as file:
+            async with client.fs.open(client.path(f"/registers/{key}")) as file:
                 return file.attr.generation, (await file.read()).decode()
 
         seen = await client.do("read", None, read(), key=key, shown=lambda found: found[1])
@@ -53,10 +68,11 @@ class Registers(Workload):
     async def _write(
         self, client: Client, key: str, value: str, old: str = "", generation: int | None = None
     ) -> None:
+        path = client.path(f"/registers/{key}")
         info = await client.do(
             "write" if generation is None else "cas",
             value if generation is None else [old, value],
-            client.fs.write_bytes(f"/registers/{key}", value.encode(), if_generation=generation),
+            client.fs.write_bytes(path, value.encode(), if_generation=generation),
             key=key,
             missed=GenerationMismatch,
         )

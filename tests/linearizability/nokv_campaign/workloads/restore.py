@@ -30,7 +30,9 @@ class Restore(Workload):
     """A restore has all that was acknowledged ten seconds before, and no part of a change."""
 
     top = merges.TOP
+    needs_cluster = True
     loses_nodes = True
+    expected = merges.Merges.expected
 
     def __init__(self) -> None:
         self._parts = (publish.Publish(), merges.Merges())

@@ -9,11 +9,9 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from nokv.errors import NokvError
 from nokv.paging import Pages
 from nokv.types.events import EventKind
 from nokv.types.limits import INLINE_BYTES_MAX
@@ -30,18 +28,25 @@ class Retries(Workload):
     """An acknowledged write is applied exactly once, and one without an answer at most once."""
 
     top = "/retries"
+    needs_store = False
+
+    def __init__(self) -> None:
+        self._cursor = 0
+        """Before the first write. An older cluster no longer has all of its events."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(self.top, exist_ok=True)
+        await client.fs.mkdir(client.path(self.top), exist_ok=True)
+        self._cursor = (await client.fs.stat(client.path(self.top))).version
         client.note("write", ONCE, key=EVENTS)
 
     async def step(self, client: Client) -> None:
         name, value = str(client.rng.randrange(FILES)), client.new_value()
-        work = client.fs.write_bytes(f"{self.top}/{name}", value.encode().ljust(INLINE_BYTES_MAX))
+        body = value.encode().ljust(INLINE_BYTES_MAX)
+        work = client.fs.write_bytes(client.path(f"{self.top}/{name}"), body)
         await client.do("write", value, work, key=name)
         if client.rng.random() < 0.5:
-            with suppress(NokvError):
-                await client.fs.setxattr(self.top, "user.ballast", BALLAST)
+            with client.attempt("setxattr"):
+                await client.fs.setxattr(client.path(self.top), "user.ballast", BALLAST)
 
     async def finish(self, client: Client) -> None:
         for name in client.recorder.written():
@@ -49,13 +54,13 @@ class Retries(Workload):
             await client.do("read", None, work, key=name, shown=str)
 
     async def _read(self, client: Client, name: str) -> str:
-        return (await client.fs.read_bytes(f"{self.top}/{name}")).decode().rstrip()
+        return (await client.fs.read_bytes(client.path(f"{self.top}/{name}"))).decode().rstrip()
 
     async def _compare_events(self, client: Client) -> str:
         """Return ONCE, or how the events differ from the writes in the history."""
         applied, commands = Counter[str](), set()
-        read = partial(client.fs.read_events, path=self.top)
-        async for page in Pages(read, 0, lambda page: page.cursor):
+        read = partial(client.fs.read_events, path=client.path(self.top))
+        async for page in Pages(read, self._cursor, lambda page: page.cursor):
             for event in page.events:
                 if event.kind == EventKind.PUBLISH:
                     if (event.session, event.seq) in commands:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from nokv.client.reads import ReadHandle
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Step, Workload
 
 FILES: Final = ("a", "b", "c")
 SIZES: Final = {"a": 20_000}
@@ -15,6 +16,8 @@ LIVE: Final = "/snapshots/live"
 CLONES: Final = "/snapshots/clones"
 MOST: Final = 6
 """Snapshots of each client."""
+ALL_MOST: Final = 500
+"""Of all clients, including killed ones, so that a long run stays below the limits of a volume."""
 
 
 class Snapshots(Workload):
@@ -27,8 +30,8 @@ class Snapshots(Workload):
         """client -> its snapshots, each with a clone of the same name."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(LIVE, parents=True)
-        await client.fs.mkdir(CLONES)
+        await client.fs.mkdir(client.path(LIVE), parents=True)
+        await client.fs.mkdir(client.path(CLONES))
         for name in FILES:
             await self._write(client, name)
 
@@ -40,31 +43,43 @@ class Snapshots(Workload):
         if kind == "write":
             await self._write(client, name)
         elif kind == "snapshot" and len(made) < MOST:
-            await self._snapshot(client, name, made)
+            with client.attempt("list the snapshots"):
+                if len(await client.fs.snapshots.list(client.path(LIVE))) < ALL_MOST:
+                    await self._snapshot(client, name, made)
         elif kind == "compare" and made:
             await self._compare(client, made[int(place * len(made))])
         else:
-            work = client.fs.read_text(f"{LIVE}/{name}")
+            work = client.fs.read_text(client.path(f"{LIVE}/{name}"))
             await client.do("read", None, work, key=name, shown=str.rstrip)
+
+    def last_steps(self, client: Client) -> list[Step]:
+        async def snapshot() -> None:
+            made: list[str] = []
+            await self._snapshot(client, FILES[0], made)
+            for one in made:
+                await self._compare(client, one)
+
+        return [partial(self._write, client, FILES[0]), snapshot]
 
     async def finish(self, client: Client) -> None:
         for key in client.recorder.written():
-            if key.startswith(CLONES):
-                await self._compare(client, key.removeprefix(f"{CLONES}/"))
+            if key.startswith(client.path(CLONES)):
+                await self._compare(client, key.rpartition("/")[2])
 
     async def _write(self, client: Client, name: str) -> None:
         value = client.new_value()
-        work = client.fs.write_bytes(f"{LIVE}/{name}", value.encode().ljust(SIZES.get(name, 0)))
+        body = value.encode().ljust(SIZES.get(name, 0))
+        work = client.fs.write_bytes(client.path(f"{LIVE}/{name}"), body)
         await client.do("write", value, work, key=name)
 
     async def _snapshot(self, client: Client, name: str, made: list[str]) -> None:
         """Make a snapshot and a clone of it, and write to the clone."""
-        snapshot = client.new_value()
-        clone = f"{CLONES}/{snapshot}"
+        snapshot = client.snapshot_name(client.new_value())
+        clone = client.path(f"{CLONES}/{snapshot}")
 
         async def make() -> dict[str, str]:
-            await client.fs.snapshots.create(LIVE, snapshot)
-            return await _contents(client.fs.at(snapshot), LIVE)
+            await client.fs.snapshots.create(client.path(LIVE), snapshot)
+            return await _contents(client.fs.at(snapshot), client.path(LIVE))
 
         # It shows a value that the file had in the meantime.
         shown = await client.do("read", None, make(), key=name, shown=lambda found: found[name])
@@ -73,7 +88,7 @@ class Snapshots(Workload):
         client.note("write", _text(shown), key=f"snapshot {snapshot}")
 
         async def change() -> str:
-            await client.fs.clone(LIVE, clone, at=snapshot)
+            await client.fs.clone(client.path(LIVE), clone, at=snapshot)
             await client.fs.write_bytes(f"{clone}/{name}", snapshot.encode())
             return _text(shown | {name: snapshot})
 
@@ -82,8 +97,8 @@ class Snapshots(Workload):
 
     async def _compare(self, client: Client, snapshot: str) -> None:
         """Read a snapshot and its clone again."""
-        clone = f"{CLONES}/{snapshot}"
-        again = _contents(client.fs.at(snapshot), LIVE)
+        clone = client.path(f"{CLONES}/{snapshot}")
+        again = _contents(client.fs.at(snapshot), client.path(LIVE))
         await client.do("read", None, again, key=f"snapshot {snapshot}", shown=_text)
         await client.do("read", None, _contents(client.fs, clone), key=clone, shown=_text)
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from nokv.client.fs import AsyncClient
-from nokv.errors import NokvError, NotFound, PermissionDenied, TokenRefused
+from nokv.errors import NotFound, PermissionDenied, TokenRefused
 from nokv_campaign.record import Client
-from nokv_campaign.workloads.workload import Workload, was_read
+from nokv_campaign.workloads.workload import Step, Workload, was_read
 
 TOP: Final = "/tokens"
 WORKSPACES: Final = tuple(f"{TOP}/{name}" for name in "abc")
@@ -33,6 +33,7 @@ class Tokens(Workload):
 
     top = TOP
 
+    needs_cluster = True
     needs_secret = True
 
     async def begin(self, client: Client) -> None:
@@ -46,10 +47,24 @@ class Tokens(Workload):
             client.note("write", REFUSED, key=key)
 
     async def step(self, client: Client) -> None:
-        name, size = client.new_value(), client.rng.choice(SIZES)
+        await self._use_token(client, client.rng.choice(SIZES))
+
+    def last_steps(self, client: Client) -> list[Step]:
+        return [partial(self._use_token, client, max(SIZES))]
+
+    async def finish(self, client: Client) -> None:
+        for workspace in WORKSPACES:
+            await _read(client, client.fs, workspace)
+
+    @classmethod
+    def is_void(cls, history: Path) -> bool:
+        return not (was_read(history, OUTSIDE) and was_read(history, REVOKED))
+
+    async def _use_token(self, client: Client, size: int) -> None:
+        name = client.new_value()
         own, readable, hidden = client.rng.sample(WORKSPACES, 3)
         forbidden = client.rng.sample(list(_forbidden(own, readable, hidden).items()), ROUNDS)
-        with suppress(NokvError):  # It could not create the token, connect, or revoke it.
+        with client.attempt(f"create, connect with or revoke the token {name}"):
             token = await client.fs.tokens.create(name, write=[own], read=[readable], user=USER)
 
             async def connect_again() -> None:
@@ -67,14 +82,6 @@ class Tokens(Workload):
                 late = fs.write_bytes(f"{own}/file", b"revoked") if size else fs.listdir(own)
                 await _refuse(client, REVOKED, "use its connection", late)
             await _refuse(client, REVOKED, "connect", connect_again())
-
-    async def finish(self, client: Client) -> None:
-        for workspace in WORKSPACES:
-            await _read(client, client.fs, workspace)
-
-    @classmethod
-    def is_void(cls, history: Path) -> bool:
-        return not (was_read(history, OUTSIDE) and was_read(history, REVOKED))
 
 
 def _forbidden(

@@ -32,6 +32,7 @@ class Watches(Workload):
     """A watch reports each change once and in order, also if it continues at another node."""
 
     top = TOP
+    needs_store = False
 
     def __init__(self) -> None:
         self._watches: dict[str, Watch] = {}
@@ -39,7 +40,7 @@ class Watches(Workload):
         """client -> the cursor after its last batch."""
 
     async def begin(self, client: Client) -> None:
-        await client.fs.mkdir(TOP, exist_ok=True)
+        await client.fs.mkdir(client.path(TOP), exist_ok=True)
 
     async def step(self, client: Client) -> None:
         limit, resumes = client.rng.choice(LIMITS), client.rng.random() < RESUMING
@@ -58,7 +59,7 @@ class Watches(Workload):
 
     async def _create(self, client: Client) -> int:
         """Create a file and return its version, or 0. A client watches from its first one on."""
-        path = f"{TOP}/{client.new_value()}"
+        path = client.path(f"{TOP}/{client.new_value()}")
         made = await client.do("write", "created", client.fs.create(path), key=path)
         if made is None:
             return 0
@@ -70,7 +71,8 @@ class Watches(Workload):
         """Record the next batch, and return whether it has a change."""
         since = self._cursors[client.name]
         if client.name not in self._watches:
-            self._watches[client.name] = client.fs.watch(TOP, since=since, bookmark_s=1.0)
+            top = client.path(TOP)
+            self._watches[client.name] = client.fs.watch(top, since=since, bookmark_s=1.0)
         watch = self._watches[client.name]
 
         async def take() -> tuple[int, int, list[tuple[int, str]]]:

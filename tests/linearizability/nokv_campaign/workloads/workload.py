@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
@@ -21,6 +23,16 @@ from nokv_campaign.judging import judge, show
 from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_model.linearizability.checkers import Verdict
 from nokv_model.linearizability.history import Operation
+
+Step = Callable[[], Awaitable[object]]
+
+
+class Outage(NamedTuple):
+    """A time in which the workload itself has taken a door away."""
+
+    door: str
+    begun_s: float
+    ended_s: float
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -51,12 +63,24 @@ class Workload(ABC):
     """How many mounts a campaign starts for it. Most clients then have `client.mount`."""
     mount_options: ClassVar[tuple[str, ...]] = ()
     """Of `nokv mount`."""
+    mounted: ClassVar[str] = ""
+    """The directory that its mounts show; empty: everything."""
+    needs_cluster: ClassVar[bool] = False
+    """Whether it needs the nodes, the admin secret or the whole bucket.
+
+    Otherwise it also runs in a user's cluster, so all its paths must go through `client.path`."""
+    needs_store: ClassVar[bool] = True
+    """Whether its clients use the object store."""
     needs_secret: ClassVar[bool] = False
     """Whether its clients connect with the admin secret."""
     needs_log: ClassVar[bool] = False
     """Whether its checker reads the log entries that the nodes have applied."""
     loses_nodes: ClassVar[bool] = False
     """Whether the run ends with the loss of all nodes, and a restore from the bucket."""
+    loses_batches: ClassVar[bool] = False
+    """Whether a fault may let its mounts fail until they are mounted again."""
+    expected: ClassVar[frozenset[str]] = frozenset()
+    """The kinds of errors that its clients cause for each other, without any fault."""
 
     async def before_mount(self, client: Client) -> None:  # noqa: B027  most need nothing
         """Prepare the start of a mount, also after a fault."""
@@ -72,6 +96,10 @@ class Workload(ABC):
     async def step(self, client: Client) -> None:
         """Do one operation, or a few that belong together."""
 
+    def last_steps(self, client: Client) -> list[Step]:
+        """Return steps that make each kind of call. After the faults, each one must succeed."""
+        return [partial(self.step, client)]
+
     @abstractmethod
     async def finish(self, client: Client) -> None:
         """Read everything, after the faults have ended and all clients have stopped."""
@@ -80,6 +108,12 @@ class Workload(ABC):
     def check(cls, history: Path) -> list[Finding]:
         """Return the violations in a recorded history. Raises Unknown if it cannot be judged."""
         return check(history, cls.__doc__ or "")
+
+    @classmethod
+    def outages(cls, history: Path) -> list[Outage]:
+        """Return the faults that the workload itself has caused."""
+        del history
+        return []
 
     @classmethod
     def is_void(cls, history: Path) -> bool:

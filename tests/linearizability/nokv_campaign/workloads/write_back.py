@@ -6,11 +6,10 @@ import asyncio
 import json
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from nokv.client.fs import AsyncClient
 from nokv.errors import AlreadyExists, NokvError, ObjectStoreError, OutcomeUnknown, SessionExpired
 from nokv.mounts import STATS_XATTR
 from nokv_campaign import histories
@@ -18,7 +17,7 @@ from nokv_campaign.record import Client, Recorder
 from nokv_campaign.workloads import losses
 from nokv_campaign.workloads.files import call
 from nokv_campaign.workloads.losses import DAMAGED, MARK, REFUSED, SDK, SYNC
-from nokv_campaign.workloads.workload import Finding, Workload
+from nokv_campaign.workloads.workload import Finding, Step, Workload
 
 TOP: Final = "/write-back"
 WORKSPACE: Final = f"{TOP}/workspace"
@@ -47,17 +46,21 @@ class WriteBack(Workload):
 
     mounts = 2
 
-    mount_options = ("--write-back", "--force", "--subdir", WORKSPACE)
+    mount_options = ("--write-back", "--force")
+
+    mounted = WORKSPACE
+
+    loses_batches = True
 
     async def before_mount(self, client: Client) -> None:
         """Record the mark, because `--force` clears it."""
         fs = client.fs
-        if not await fs.exists(WORKSPACE):
-            await fs.mkdir(TOP, exist_ok=True)
-            await fs.workspaces.create(WORKSPACE)
+        if not await fs.exists(client.path(WORKSPACE)):
+            await fs.mkdir(client.path(TOP), exist_ok=True)
+            await fs.workspaces.create(client.path(WORKSPACE))
             for name in (FILES, CLAIMS):
-                await fs.mkdir(f"{WORKSPACE}/{name}")
-        await client.do("read", None, _is_incomplete(fs), key=MARK, shown=int)
+                await fs.mkdir(client.path(f"{WORKSPACE}/{name}"))
+        await client.do("read", None, _is_incomplete(client), key=MARK, shown=int)
 
     def after_mount(self, recorder: Recorder, log: str) -> None:
         """Record a mark that the other mount has caused while this one was starting."""
@@ -88,16 +91,27 @@ class WriteBack(Workload):
                 client, client.mount, path or f"{FILES}/{client.new_value()}", size
             )
 
+    def last_steps(self, client: Client) -> list[Step]:
+        async def change(size: int) -> None:
+            paths = [f"{folder}/{client.new_value()}" for folder in (CLAIMS, FILES)]
+            if client.mount is None:
+                await _through_sdk(client, paths[-1], size)
+                return
+            for path in (*paths, SYNC):
+                await _through_mount(client, client.mount, path, size)
+
+        return [partial(change, size) for size in SIZES]
+
     async def finish(self, client: Client) -> None:
         async def read(path: str) -> str:
-            data = await client.fs.read_bytes(f"{WORKSPACE}/{path}")
+            data = await client.fs.read_bytes(client.path(f"{WORKSPACE}/{path}"))
             value = data.partition(b"\n")[0].decode(errors="replace")
             size = value.rpartition(" ")[2]
             return value if size.isdigit() and data == _body(value) else DAMAGED
 
         await self.before_mount(client)
         for folder in (FILES, CLAIMS):
-            for name in await client.fs.listdir(f"{WORKSPACE}/{folder}"):
+            for name in await client.fs.listdir(client.path(f"{WORKSPACE}/{folder}")):
                 if not name.endswith(".new"):
                     path = f"{folder}/{name}"
                     await client.do("read", None, read(path), key=path, shown=str)
@@ -113,11 +127,11 @@ class WriteBack(Workload):
             return not any(json.loads(line)["value"] for line in lines if BATCHES in line)
 
 
-async def _is_incomplete(fs: AsyncClient) -> bool:
+async def _is_incomplete(client: Client) -> bool:
     """Return the mark after a change, which waits until a holder has stored all or is revoked."""
-    patient = fs.within(WAIT_S)
-    await patient.utime(WORKSPACE)
-    return await patient.workspaces.is_incomplete(WORKSPACE)
+    patient = client.fs.within(WAIT_S)
+    await patient.utime(client.path(WORKSPACE))
+    return await patient.workspaces.is_incomplete(client.path(WORKSPACE))
 
 
 def _body(value: str) -> bytes:
@@ -131,7 +145,7 @@ async def _through_sdk(client: Client, path: str, size: int) -> None:
 
     async def write() -> None:
         try:
-            await fs.write_bytes(f"{WORKSPACE}/{path}", _body(value), if_absent=True)
+            await fs.write_bytes(client.path(f"{WORKSPACE}/{path}"), _body(value), if_absent=True)
         except (AlreadyExists, ObjectStoreError, OutcomeUnknown, SessionExpired):
             raise  # Other faults explain these.
         except NokvError as error:
@@ -139,8 +153,8 @@ async def _through_sdk(client: Client, path: str, size: int) -> None:
             raise
 
     await client.do("write", value, write(), key=path, missed=AlreadyExists)
-    for refusal in refusals:
-        client.note("write", refusal, key=REFUSED)
+    if refusals and not client.workspace:  # The faults of a user's cluster are unknown.
+        client.note("write", refusals[0], key=REFUSED)
 
 
 async def _through_mount(client: Client, mount: Path, path: str, size: int) -> None:
@@ -149,7 +163,7 @@ async def _through_mount(client: Client, mount: Path, path: str, size: int) -> N
     def do(value: str, work: Callable[[], bool]) -> Awaitable[object]:
         return client.do("write", value, call(work), key=path, shown=lambda won: won and value)
 
-    with suppress(NokvError):  # It is not mounted at the moment.
+    with client.attempt("open"):
         top = await call(lambda: os.open(mount, os.O_PATH))
         try:
             stats = json.loads(await call(lambda: os.getxattr(f"/proc/self/fd/{top}", STATS_XATTR)))

@@ -33,7 +33,7 @@ from nokv_campaign.workloads import collector
 from nokv_campaign.workloads.model import calls, dying, replay
 from nokv_campaign.workloads.model.calls import CHANGES, DONE, TOP, Argument, absolute, body_of
 from nokv_campaign.workloads.model.oracle import listing, object_text
-from nokv_campaign.workloads.workload import Finding, Workload
+from nokv_campaign.workloads.workload import Finding, Step, Workload
 
 DIRECTORIES: Final = "abc"
 FILES: Final = "xyz"
@@ -73,7 +73,9 @@ class ModelWorkload(Workload):
     """Each answer is the reference model's, and the bucket has the objects that the model names."""
 
     top = TOP
+    needs_cluster = True
     needs_log = True
+    expected = frozenset(kind.__name__ for kind in CONTENDED.values())
 
     def __init__(self) -> None:
         self._steps = 0
@@ -101,6 +103,17 @@ class ModelWorkload(Workload):
                 await call(client, "history", version)
         if self._steps % DEATH_STEPS == DEATH_STEPS // 5:
             await call(client, "die", client.rng.choice(DIRECTORIES), client.rng.randint(1, 2))
+
+    def last_steps(self, client: Client) -> list[Step]:
+        one = client.rng.choice(DIRECTORIES)
+        return [
+            lambda: call(client, "publish", one, client.new_value(), "replace"),
+            lambda: call(client, "write", f"{one}/x", client.new_value(), "replace"),
+            partial(call, client, "rename", f"{one}/x", f"{one}/y"),
+            partial(call, client, "read", f"{one}/y", 0),
+            partial(call, client, "past", HELD),
+            partial(call, client, "tree"),
+        ]
 
     async def finish(self, client: Client) -> None:
         await call(client, "tree")
@@ -278,9 +291,10 @@ async def _read_tree(fs: ReadHandle, path: str) -> dict[str, object]:
 async def _die(cluster: str, path: str, fatal: int) -> str:
     command = [sys.executable, "-P", dying.__file__, cluster, path, str(fatal)]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, check=False)
-    if done.returncode != -signal.SIGKILL:
-        raise errors.UploadFailed(done.stderr.decode(errors="replace")[-200:])
-    return DONE
+    if done.returncode in (0, -signal.SIGKILL):  # A publish may need fewer commands.
+        return DONE
+    kind = getattr(errors, done.stdout.decode().strip(), errors.UploadFailed)
+    raise kind(done.stderr.decode(errors="replace")[-200:])
 
 
 async def _list_objects(fs: AsyncClient) -> list[str]:

@@ -1,4 +1,7 @@
-"""`python dying.py CLUSTER PATH N`: publish a directory, and die before the command number N."""
+"""`python dying.py CLUSTER PATH N`: publish a directory, and die before the command number N.
+
+If it fails earlier, it prints the class of the error.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ import signal
 import sys
 
 import nokv
+from nokv.errors import NokvError
 
 
 async def _publish(cluster: str, path: str, fatal: int) -> None:
@@ -25,4 +29,8 @@ async def _publish(cluster: str, path: str, fatal: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_publish(sys.argv[1], sys.argv[2], int(sys.argv[3])))
+    try:
+        asyncio.run(_publish(sys.argv[1], sys.argv[2], int(sys.argv[3])))
+    except NokvError as error:
+        print(type(error).__name__)
+        sys.exit(str(error))
