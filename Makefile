@@ -3,7 +3,7 @@
 #   make demo       a three-node cluster on this machine, through two leader kills
 #   make check      lint, types and unit tests, in at most three minutes on two cores
 #   make test       lint, types and tests of every kind, in at most ten
-#   make proof      campaigns, the model, whole jobs and long tests; CI runs it last
+#   make proof      campaigns, whole jobs, random searches and long tests; CI runs it last
 #   make help       the other targets
 
 SHELL := /bin/sh
@@ -125,13 +125,13 @@ test: lint
 test-more: venv
 	@$(BIN)/python -m pytest $(PARALLEL) --target test-more --times --durations 10
 
-# CI uses this seed. Raise it with each issue, and fix what it finds.
-SEED ?= 4
+# CI uses this seed. Raise it with each release and each large commit, and fix what it finds.
+SEED ?= 5
 # The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
 MINUTES ?= 45
 SPENT ?= 0
 
-## make proof        campaigns, the model, jobs, then long tests: SEED=7 MINUTES=45 ONLY="collector model"
+## make proof        campaigns, jobs, searches, then long tests: SEED=7 MINUTES=45 ONLY="collector model"
 .PHONY: proof
 proof: venv
 	@$(BIN)/python -m tests.proof --seed $(SEED) --minutes $(MINUTES) --spent $(SPENT) $(ONLY)

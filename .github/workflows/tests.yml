@@ -1,5 +1,5 @@
 # Each change runs `.ci/run`, and builds the site and the packages.
-# The slower targets run in full at night.
+# The slower targets run in full at night, and each random search gets an hour.
 name: tests
 
 on:
@@ -63,3 +63,20 @@ jobs:
       - name: Let the tests' users make namespaces
         run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo make ${{ matrix.target }}
+
+  search:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        search: # each ends with the option for its first seed
+          - tests.simulation.whole --workload mounts --jobs 2 --minutes 60 --start
+          - tests.simulation.whole --jobs 2 --minutes 60 --start
+          - tests.schedules --minutes 60 --first-seed
+    steps:
+      - uses: actions/checkout@v6
+      - run: sudo make venv
+      - name: Search from a seed that no earlier night has tried
+        run: sudo .venv/bin/python -m ${{ matrix.search }} "$(date +%s)"

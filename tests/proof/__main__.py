@@ -1,4 +1,4 @@
-"""`make proof`: campaigns, the reference model, the jobs, and then long tests until time is up."""
+"""`make proof`: campaigns, the jobs, random searches, and then long tests until time is up."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ LOGS = Path("build/proof").absolute()
 FINISHING_MINUTES = 25
 """After the last start, running steps get so long."""
 FILES_AT_ONCE = 2
-NAMES = (*steps.CAMPAIGNS, steps.IN_TURN, "model", "test-libraries", "test-jobs", "reboot")
+SEARCHES = ("model", "simulator", "schedules")
+NAMES = (*steps.CAMPAIGNS, steps.IN_TURN, *SEARCHES, "test-libraries", "test-jobs", "reboot")
 
 
 def parse() -> argparse.Namespace:
@@ -95,6 +96,9 @@ def main() -> int:
             run(f"campaigns in {hosts}", campaigns)
     run("jobs", [steps.target("test-jobs")])
     run("model and libraries", [steps.model(given.seed), steps.libraries()], 2)
+    first_seed = turns.first_seed(given.seed)
+    searches = [steps.schedules(first_seed), steps.simulator(first_seed)]
+    run(f"searches from seed {first_seed}", searches, late=True)
     pair = steps.pair_in_turn(turns.commits() + given.seed)
     title = "from the matrix: {workload} with {nemesis}".format_map(pair)
     run(title, [steps.matrix_campaign(pair, given.seed)], late=True)

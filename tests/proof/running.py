@@ -154,7 +154,8 @@ class Runner:
         if outcome in (Outcome.WRONG, Outcome.HUNG, *UNDECIDED):
             self.has_failed |= outcome not in UNDECIDED or len(step.outcomes) > 1
             errors = [line for line in lines[:-3] if line.startswith(("E ", "WARNING", "ERROR"))]
-            step.cause = errors[:6] + lines[-3:]
+            commands = [line for line in lines[:-3] if line.lstrip().startswith("again: ")]
+            step.cause = errors[:6] + commands[:6] + lines[-3:]
             shown = [*lines[-LOG_LINES:], f"all output: {run.folder / 'log'}"]
         else:
             shown = [line for line in lines if line.startswith("SKIPPED")] + lines[-1:]

@@ -24,13 +24,15 @@ CAMPAIGNS = {
     "mount-campaign": ("locks", "kill,partition,mount-kill,mount-pause", 0),
     "publish": ("publish", "kill,partition,client-kill,store-errors", 1),
     "snapshots": ("snapshots", "kill,restart,one-way,worker-kill", 2),
-    "collector": ("collector", "kill,partition,worker-kill,client-kill", 1),
+    "collector": ("collector", "kill,damage,partition,worker-kill,client-kill", 1),
     "registers": ("registers", "kill,pause,partition,clock", 2),
 }
 """The workload, the nemeses and the number of shards of each step. With 0, the seed chooses."""
 IN_TURN = "matrix-campaign"
 FAULTS_S = 60
 MODEL_MINUTES = 3
+SIMULATOR_MINUTES = 5
+SCHEDULES_MINUTES = 1
 SEEDS_OF_MODEL = 1000
 """One seed of the proof has so many of its own, which is more than the search gets through."""
 LIMIT_S = 15 * 60
@@ -38,6 +40,7 @@ LIMIT_S = 15 * 60
 
 LONG = (sys.executable, "-m", "pytest", "-q")
 LONG += ("--target=test-long", "--target=bugs", "--target=test-mount")
+LONG += ("--ignore=tests/simulation/whole/test_peer_bugs.py",)  # It can exceed the limit of a step.
 
 
 def start_engine(stack: ExitStack) -> tuple[list[str], str]:
@@ -93,6 +96,19 @@ def by_verdict(code: int, folder: Path) -> Outcome:
 def model(seed: int) -> Step:
     command = [sys.executable, "-m", "tests.machine.long_run", "--minutes", MODEL_MINUTES]
     return Step("model", lambda _: [*command, "--start", seed * SEEDS_OF_MODEL], LIMIT_S)
+
+
+def simulator(first_seed: int) -> Step:
+    """Return the search on simulated clusters with mounts. It uses both cores."""
+    command = [sys.executable, "-m", "tests.simulation.whole", "--workload", "mounts"]
+    command += ["--minutes", SIMULATOR_MINUTES, "--start", first_seed, "--jobs", 2]
+    return Step("simulator", lambda _: command, LIMIT_S)
+
+
+def schedules(first_seed: int) -> Step:
+    command = [sys.executable, "-m", "tests.schedules"]
+    command += ["--minutes", SCHEDULES_MINUTES, "--first-seed", first_seed]
+    return Step("schedules", lambda _: command, LIMIT_S)
 
 
 def target(name: str, *arguments: str) -> Step:

@@ -2,11 +2,12 @@
 
 import os
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from tests.proof import steps, turns
-from tests.proof.__main__ import choose, report
+from tests.proof.__main__ import choose, main, report
 from tests.proof.deadlines import Deadlines
 from tests.proof.running import Outcome, Runner, Step, is_proved
 
@@ -184,6 +185,32 @@ def test_machines_reboot_if_their_start_or_end_has_changed(file, is_due, monkeyp
 def test_a_step_can_be_exempt_from_the_last_start(runner):
     runner.run(planned := [step("a", spend(50)), step("b", "true")], late=True)
     assert is_proved(planned)
+
+
+def test_the_report_has_the_command_that_repeats_a_seed(runner, capsys):
+    runner.run(planned := [step("a", "echo again: search --start 534; seq 999; exit 1")])
+    report(planned, {}, 7)
+    assert "search --start 534" in capsys.readouterr().out
+
+
+def test_the_seeds_of_the_searches_follow_from_the_commit_and_the_seed(monkeypatch):
+    def first_seed(commit, seed):
+        monkeypatch.setattr(turns, "_git", lambda *_: commit)
+        return turns.first_seed(seed)
+
+    assert first_seed("aa", 5) == first_seed("aa", 5)
+    assert len({first_seed(commit, seed) for commit in ("aa", "bb", "") for seed in (5, 6)}) == 6
+
+
+@pytest.mark.parametrize("name", ["simulator", "schedules"])
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_search_also_runs_late_and_decides_the_proof(name, code, monkeypatch, tmp_path):
+    search = replace(getattr(steps, name)(0), command=lambda _: ["sh", "-c", f"exit {code}"])
+    monkeypatch.setattr(steps, name, lambda _: search)
+    monkeypatch.setattr("tests.proof.__main__.LOGS", tmp_path)
+    monkeypatch.setattr("sys.argv", ["proof", "--seed=0", "--minutes=45", "--spent=3000", name])
+    assert main() == code
+    assert search.outcomes == [[PASSED, WRONG][code]]
 
 
 def test_the_lists_name_what_exists():

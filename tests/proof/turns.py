@@ -1,4 +1,4 @@
-"""Choose the order in which `make proof` takes the files of the long targets."""
+"""Choose what differs from commit to commit in `make proof`: files, their order, and seeds."""
 
 from __future__ import annotations
 
@@ -67,6 +67,11 @@ def changed_lately() -> set[str]:
 
 def commits() -> int:
     return int(_git("rev-list", "--count", "HEAD") or 0)
+
+
+def first_seed(seed: int) -> int:
+    """Return where the searches begin. Each commit and each seed of the proof has its own place."""
+    return random.Random(f"{_git('rev-parse', 'HEAD').strip()} {seed}").randrange(10**9)
 
 
 def has_subject_changed(folder: PurePath, changed: Collection[str]) -> bool:
