@@ -2,6 +2,9 @@
 
 chdir(2) sends no request to a mount. So the answer to a command that takes such a name from its
 directory waits until the name has expired on all other machines. The command itself does not wait.
+
+A mount of a subdirectory never looks up the path to its root. So a lease on a name in a directory
+that may be such a root also covers that path.
 """
 
 from __future__ import annotations
@@ -60,15 +63,25 @@ class NameLeases:
     def looked_up(self, read: Lookup, reply: object, client: object) -> AttrReply:
         """Return the reply to a lookup with its lease."""
         assert type(reply) is AttrReply
-        self.grant([(read.parent.view, read.parent.inode, read.name)], client)
+        name = read.parent.view, read.parent.inode, read.name
+        self.grant(self._with_paths([name]) if read.path is None else [name], client)
         return replace(reply, is_leased=True)
 
     def polled(self, poll: PollRecalls, client: object, user: Caller | None) -> None:
         """Lease the names that a delegation has protected so far. `user` is that of a token."""
         names = (one for one in poll.names[:REPORTED_NAMES_MAX] if len(one[2]) <= NAME_BYTES_MAX)
-        self.grant(
-            (one for one in names if user is None or self._machine.covers(user, one[0])), client
-        )
+        covered = [one for one in names if user is None or self._machine.covers(user, one[0])]
+        self.grant(self._with_paths(covered), client)
+
+    def _with_paths(self, names: list[Name]) -> list[Name]:
+        """Add the names of all directories above these names."""
+        found = dict.fromkeys(names)
+        for name in names:
+            above = self._machine.name_above(*name[:2])
+            while above is not None and above not in found:
+                found[above] = None
+                above = self._machine.name_above(*above[:2])
+        return list(found)
 
     def grant(self, names: Iterable[Name], client: object) -> None:
         """Note that the kernel of a mount may use these names from now on."""

@@ -5,6 +5,9 @@ from tests.unit.state.shard import Shard, at
 
 from nokv.server.shard.name_leases import GRANTED_S, NAMES_MAX, NameLeases
 from nokv.types.commands import Create, Mkdir, RemoveTree, Rename, Rmdir
+from nokv.types.reads import AttrReply, Lookup
+from nokv.types.values import At
+from nokv.wire.rpc import PollRecalls
 
 A, B = object(), object()
 MOVE = Rename(at(), b"d", at(), b"new")
@@ -53,6 +56,20 @@ def test_later_leases_do_not_delay_a_repeated_command_for_ever():
     for _ in range(4):
         leader.grant(b"new", B)
     assert leader.leases.wait_s(leader.command, A) == 0
+
+
+@pytest.mark.parametrize("is_polled", [False, True])
+@pytest.mark.parametrize("name", [b"d", b"e"])
+def test_a_name_in_the_root_of_a_mount_leases_the_path_to_it(name, *, is_polled):
+    leader = Leader()
+    leader.shard.do(Mkdir(at("d"), b"root", 0o755))
+    root = leader.shard.do(Mkdir(at("d/root"), b"weights", 0o755)).attr
+    if is_polled:
+        names = (0, root.parent, b"weights"), (7, 7, b"x"), (0, 2**64, b"x"), (-1, 1, b"x")
+        leader.leases.polled(PollRecalls(1, 1, 0, names=names), B, None)
+    else:
+        leader.leases.looked_up(Lookup(At(0, root.parent), b"weights"), AttrReply(root), B)
+    assert leader.wait_s(RemoveTree(at(), name), A) == (GRANTED_S if name == b"d" else 0)
 
 
 def test_a_full_table_counts_for_all_directories_but_no_file():
