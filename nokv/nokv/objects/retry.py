@@ -1,8 +1,8 @@
 """Deadlines and retries for all object stores.
 
 Objects never change, so every operation may be repeated. An operation is retried after
-`ObjectStoreUnavailable` or a timeout, and after nothing else. The pauses grow exponentially with
-full jitter (Brooker, "Exponential Backoff And Jitter", 2015).
+`ObjectStoreUnavailable` or a timeout, and on a mount also after a refusal. The pauses grow
+exponentially with full jitter (Brooker, "Exponential Backoff And Jitter", 2015).
 
 PUT and GET are retried until a deadline, because a failed one ends a user's upload or read. Other
 operations have few attempts, because their callers repeat them later or report the failure.
@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
+from nokv.errors import ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import (
     LIST_NAMES_MAX,
     Data,
@@ -64,15 +64,38 @@ class RetryPolicy:
 
 
 class Outcomes:
-    """Counts the attempts on a store, for monitoring."""
+    """Counts the attempts on a store, and knows which operations it usually permits."""
 
     def __init__(self) -> None:
         self.attempts = 0
+        self.successes = 0
         self.failures = 0
         self.damaged = 0
         """Reads of a mount that met a missing or corrupt object."""
         self.error = ""
         """The message of the last attempt; empty if it succeeded."""
+        self._permitted: set[Operation] = set()
+
+    def await_refusals(self, *, has_read_only_keys: bool) -> None:
+        """Treat refusals like an outage from now on, because a wrong policy is soon corrected.
+
+        Read-only keys still fail at once to write, until one PUT has succeeded.
+        """
+        self._permitted = {"get"} if has_read_only_keys else {"get", "put"}
+
+    def may_pass(self, operation: Operation, error: ObjectStoreError) -> bool:
+        """Return whether another attempt may succeed after this error."""
+        is_refusal = type(error) in {ObjectStoreDenied, ObjectStoreError}
+        return isinstance(error, ObjectStoreUnavailable) or (
+            is_refusal and operation in self._permitted
+        )
+
+    def succeeded(self, operation: Operation) -> None:
+        """Count a successful attempt."""
+        self.successes += 1
+        self.error = ""
+        if self._permitted and operation == "put":
+            self._permitted.add(operation)
 
     def failed(self, error: ObjectStoreError) -> None:
         """Count a failed attempt."""
@@ -140,7 +163,7 @@ class Retries:
                 async with asyncio.timeout_at(min(end_s, begun_s + limit_s)):
                     result = await call()
                 line.moved_s = clock()
-                self._outcomes.error = ""
+                self._outcomes.succeeded(operation)
                 share = (line.moved_s - begun_s) / policy.attempt_deadline_s
                 if share < 1 / 2:
                     factor = GROWTH if share * GROWTH < 1 / 2 else 2
@@ -148,7 +171,7 @@ class Retries:
                 return result
             except ObjectStoreError as error:
                 self._outcomes.failed(error)
-                if not isinstance(error, ObjectStoreUnavailable):
+                if not self._outcomes.may_pass(operation, error):
                     raise
                 failure = error
             except TimeoutError as error:

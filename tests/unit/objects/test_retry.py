@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from contextlib import nullcontext
 from typing import get_args
 
 import pytest
@@ -16,10 +17,11 @@ from nokv.errors import (
     ObjectMissing,
     ObjectStoreDenied,
     ObjectStoreError,
+    ObjectStoreFull,
     ObjectStoreUnavailable,
 )
 from nokv.objects.interface import Data, Operation
-from nokv.objects.retry import RetryingStore, RetryPolicy
+from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
 from nokv.objects.stores.memory import MemoryStore
 from nokv.types.limits import BLOCK_BYTES
 
@@ -41,7 +43,8 @@ class Case:
     def __init__(self, policy: RetryPolicy | None = None) -> None:
         self.pauses: list[float] = []
         self.faulty = FaultyStore(MemoryStore())
-        self.store = RetryingStore(self.faulty, policy, rng=random.Random(3), sleep=self._note)
+        self.outcomes, rng = Outcomes(), random.Random(3)
+        self.store = RetryingStore(self.faulty, policy, self.outcomes, rng=rng, sleep=self._note)
 
     async def _note(self, pause_s: float) -> None:
         self.pauses.append(pause_s)
@@ -294,5 +297,38 @@ def test_a_delete_repeats_only_the_names_that_may_pass() -> None:
             "c": ObjectStoreDenied,
             "c2": ObjectStoreUnavailable,
         }
+
+    run(main())
+
+
+@pytest.mark.parametrize("operation", ["get", "put"])
+@pytest.mark.parametrize(
+    "kind", [ObjectStoreDenied, ObjectStoreError, ObjectMissing, ObjectStoreFull]
+)
+def test_a_mount_outlasts_refusals(operation: Operation, kind: type[ObjectStoreError]) -> None:
+    async def main() -> None:
+        case = Case()
+        await case.store.put("x", b"data")
+        case.outcomes.await_refusals(has_read_only_keys=False)
+        case.faulty.fail(operation, times=10, error=kind)
+        may_pass = kind in {ObjectStoreDenied, ObjectStoreError}
+        with nullcontext() if may_pass else pytest.raises(kind):
+            await case.call(operation)
+        assert len(case.pauses) == 10 * may_pass
+
+    run(main())
+
+
+def test_read_only_keys_wait_only_after_they_have_written() -> None:
+    async def main() -> None:
+        case = Case()
+        case.outcomes.await_refusals(has_read_only_keys=True)
+        case.faulty.fail("put", error=ObjectStoreDenied)
+        with pytest.raises(ObjectStoreDenied):
+            await case.call("put")
+        await case.call("put")
+        case.faulty.fail("put", error=ObjectStoreDenied)
+        await case.call("put")
+        assert len(case.pauses) == 1
 
     run(main())
