@@ -272,6 +272,14 @@ class Filesystem(Protocol):
         """Switch to the directory that has replaced the root, after a request raised Stale."""
         return
 
+    def last_attributes(self, who: Who, node: int) -> Entry | None:
+        """Return what a directory last had, without a lifetime; None if that is not known."""
+        return None
+
+    async def removed_directory(self, node: int) -> Entry | None:
+        """After a request raised Stale, return a directory that was removed, and not replaced."""
+        return None
+
     def stats(self) -> Stats:
         """Return the state of caches and connections, without asking the cluster."""
         ...

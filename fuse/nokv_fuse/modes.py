@@ -34,6 +34,20 @@ class Mount(NamedTuple):
         """Whether write-back has failed."""
         return self.journal is not None and self.journal.failure is not None
 
+    @property
+    def progress(self) -> tuple[int, ...]:
+        """Numbers that change while the mount succeeds in storing something."""
+        shared = self.live.table.shared
+        batches = self.journal.batches_total if self.journal is not None else 0
+        uploads = shared.requests.core.storage.outcomes.successes
+        return batches, uploads, shared.memory.written_bytes, len(self.unstored())
+
+    def unstored(self) -> list[str]:
+        """Return the paths with changes that the end of this process would lose."""
+        files = self.live.table.files.values()
+        paths = [one.path for one in files if one.contents.changes and not one.contents.unnamed]
+        return [*paths, "/"] if self.journal is not None and self.journal.has_unsent else paths
+
 
 def live_mount(
     client: AsyncClient,
@@ -45,6 +59,7 @@ def live_mount(
     owner: tuple[int, int] | None,
 ) -> Mount:
     """Build a mount whose permissions the cluster checks. `Context` describes the arguments."""
+    client.core.storage.outcomes.await_refusals(has_read_only_keys=how.has_read_only_keys)
     live = LiveFilesystem(
         client,
         top,
@@ -72,6 +87,7 @@ def snapshot_mount(
     client: AsyncClient, top: Top, how: Settings, kernel: Notifications, touch: Touch
 ) -> Mount:
     """Build the mount of a snapshot that all users may read. The kernel checks the permissions."""
+    client.core.storage.outcomes.await_refusals(has_read_only_keys=True)
     memory = Memory(how.memory_bytes)
     fs = SnapshotFilesystem(
         client, top, memory=memory, kernel=kernel, wait_s=how.wait_s, touch=touch

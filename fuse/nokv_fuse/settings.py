@@ -75,9 +75,11 @@ class Settings(NamedTuple):
     """Keep a file locked between the record locks of programs."""
     watches: bool = True
     """With `cache_metadata`: watch recalled directories, so that open files follow at once."""
+    has_read_only_keys: bool = False
+    """Whether the store refused to write when the mount began."""
 
 
-LATER_FIELDS: Final = ("readers", "cache_locks", "watches")
+LATER_FIELDS: Final = ("readers", "cache_locks", "watches", "has_read_only_keys")
 """Fields that the ledger stores beside the others, because older successors would refuse them."""
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from tests.posix.conftest import NOKV, Namespace
 
+from nokv.local.cluster import LocalCluster
 from nokv.mounts import PROCESS_XATTR
 
 pytestmark = pytest.mark.fuse
@@ -404,3 +406,18 @@ def test_new_names_in_a_directory_that_another_machine_has_replaced(mount: Names
         done
         cd /; {nokv} umount /mnt/other"""
     assert mount.shell(script).split() == [str(number) for number in range(1, 11)]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("user", ["", "setpriv --reuid 1000 --regid 1000 --clear-groups"])
+def test_two_machines_remove_one_tree(tmp_path: Path, user: str) -> None:
+    script = f"""mkdir /mnt/b; {" ".join(NOKV)} mount /mnt/b --daemon; chmod 777 $M
+        for round in 1 2 3; do
+            {user} sh -ec 'cd $M; mkdir -p tree/1/2/3/4/5/6; for top in $(find tree); do
+                for n in 1 2 3 4; do mkdir $top/d$n; touch $top/d$n/f $top/f$n; done; done'
+            {user} rm -rf /mnt/b/tree & {user} rm -rf $M/tree; wait $!
+            test ! -e $M/tree
+        done"""
+    with LocalCluster.start(1) as cluster, Namespace(cluster.addresses, tmp_path) as namespace:
+        namespace.mount()
+        namespace.shell(script)

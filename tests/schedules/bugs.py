@@ -42,10 +42,10 @@ def plant(what: str, place: tuple[Any, str], *programs: tuple[str, str], **how: 
     files=(("f", "00"), ("g", "gg")),
     before=(("B", "stat f; stat f; stat f"),),
 )
-async def stale_name(original: Any, lookups: Any, *arguments: Any) -> Any:
+async def stale_name(original: Any, lookups: Any, *arguments: Any, **how: Any) -> Any:
     directory, name = arguments[-2:]
     if (node := lookups._nodes.named(directory.id, name)) is None:
-        return await original(lookups, *arguments)
+        return await original(lookups, *arguments, **how)
     return await lookups._requests.attributes(node.at), await lookups._requests.body(node.at)
 
 

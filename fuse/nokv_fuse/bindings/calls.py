@@ -7,12 +7,13 @@ import errno
 import fcntl
 import os
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
 
-from nokv.errors import NotFound, NotSupported
+from nokv.errors import NoAttribute, NotFound, NotSupported, Stale
 from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW
 from nokv.types.limits import NAME_BYTES_MAX, UINT63_MAX
@@ -20,8 +21,24 @@ from nokv.types.locks import LockKind
 from nokv.types.values import InodeFlag
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel import protocol
+from nokv_fuse.kernel.callers import is_umount
 from nokv_fuse.kernel.protocol import Opcode
-from nokv_fuse.values import Changes, Entry, Listed, Lock, Opened, Who, os_error
+from nokv_fuse.values import (
+    ACL_BITS,
+    PAGE_BYTES,
+    ROOT_NODE,
+    Changes,
+    Entry,
+    Listed,
+    Lock,
+    Opened,
+    Space,
+    Who,
+    os_error,
+)
+
+ROOT_S: Final = 1.0
+"""After this time, the root gets its last attributes, because umount(8) begins with stat(2)."""
 
 
 class Answer(Struct, frozen=True):
@@ -108,7 +125,31 @@ async def _readlink(fs: Filesystem, who: Who, node: int, _: protocol.Nothing) ->
 
 async def _getattr(fs: Filesystem, who: Who, node: int, args: protocol.GetAttr) -> bytes:
     handle = args.handle if args.flags & protocol.GETATTR_HANDLE else None
+    if node == ROOT_NODE and (last := fs.last_attributes(who, node)) is not None:
+        await asyncio.sleep(0)  # see EAGER
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ROOT_S):
+                return _attributes(await fs.getattr(who, node, handle))
+        return _attributes(last)
     return _attributes(await fs.getattr(who, node, handle))
+
+
+async def in_removed_directory(
+    fs: Filesystem, request: protocol.Header, args: object
+) -> bytes | None:
+    """Answer as a local disk does if a request was Stale because its directory is removed.
+
+    Otherwise return None. OPENDIR needs no answer, because it succeeds if the kernel repeats it.
+    """
+    if request.opcode == Opcode.OPENDIR:
+        return None
+    if (directory := await fs.removed_directory(request.node)) is None:
+        return None
+    if request.opcode == Opcode.GETATTR:
+        return _attributes(directory)
+    if isinstance(args, protocol.GetXattr):  # The kernel needs the ACL on its way to `..`.
+        raise NoAttribute if args.name in ACL_BITS else Stale
+    raise NotFound
 
 
 async def _setattr(fs: Filesystem, who: Who, node: int, args: protocol.SetAttr) -> bytes:
@@ -147,7 +188,10 @@ async def _access(fs: Filesystem, who: Who, node: int, args: protocol.Access) ->
 
 
 async def _statfs(fs: Filesystem, who: Who, node: int, _: protocol.Nothing) -> bytes:
-    return protocol.encode_space(*await fs.statfs(who, node), NAME_BYTES_MAX)
+    # umount(8) needs only the type, which the kernel adds. It must not wait for the cluster.
+    is_unused = node == ROOT_NODE and is_umount(who.pid)
+    space = Space(0, 0, 0, 0, 0, PAGE_BYTES) if is_unused else await fs.statfs(who, node)
+    return protocol.encode_space(*space, NAME_BYTES_MAX)
 
 
 async def _getxattr(fs: Filesystem, who: Who, node: int, args: protocol.GetXattr) -> bytes:

@@ -30,7 +30,7 @@ from nokv.mounts import (
     pid_namespace,
 )
 from nokv.objects.interface import Data
-from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, Answer, sized
+from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, Answer, in_removed_directory, sized
 from nokv_fuse.bindings.crashes import Loss, may_repeat
 from nokv_fuse.bindings.metrics import READ, Metrics
 from nokv_fuse.filesystem import Filesystem, SnapshotTrees
@@ -323,11 +323,14 @@ class Binding:
             try:
                 result = await call(fs, who, header.node, arguments)
             except Stale:
-                if header.node != ROOT_NODE:
-                    raise
                 await asyncio.sleep(0)  # see EAGER
-                await fs.follow_top()
-                result = await call(fs, who, header.node, arguments)
+                if header.node == ROOT_NODE:
+                    await fs.follow_top()
+                    result = await call(fs, who, header.node, arguments)
+                elif (answer := await in_removed_directory(fs, header, arguments)) is not None:
+                    result = answer
+                else:
+                    raise
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             result, code = b"", errno_of(error, header)
             error.__traceback__ = None  # its frames refer to it, and would wait for the collector

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import Hold, OpenFiles
+from nokv_fuse.metadata.cache import THREADS_MAX
 from nokv_fuse.metadata.lookup import RETRY_S
 
 
@@ -22,7 +23,7 @@ class _Reservation(NamedTuple):
 
 
 class Reservations:
-    """At most one open file for each thread. It is closed after RETRY_S if no OPEN follows."""
+    """At most one open file for each thread, until its next LOOKUP or OPEN."""
 
     def __init__(self, table: OpenFiles) -> None:
         self._table = table
@@ -30,10 +31,26 @@ class Reservations:
 
     def add(self, thread: int, file: File) -> None:
         """Keep a file open for a thread."""
-        hold = self._table.hold(file)
+        hold, wait_s = self._table.hold(file), self._table.shared.requests.options.deadline_s
         self._end(thread)
-        timer = asyncio.get_running_loop().call_later(RETRY_S, self._end, thread)
+        if len(self._threads) >= THREADS_MAX:
+            self._end(next(iter(self._threads)))
+        life_s = max(RETRY_S, wait_s) if self._follows(thread) else RETRY_S
+        timer = asyncio.get_running_loop().call_later(life_s, self._end, thread)
         self._threads[thread] = _Reservation(hold, timer)
+
+    def _follows(self, thread: int) -> bool:
+        """Return whether each call of a thread with a path begins with a LOOKUP in its name."""
+        return bool(thread) and self._table.shared.journal is None
+
+    def looking_up(self, thread: int) -> None:
+        """Note a LOOKUP, which shows that the thread does not open its reserved file."""
+        if thread in self._threads and self._follows(thread):
+            self._end(thread)
+
+    def is_own(self, thread: int, node: int) -> bool:
+        """Return whether a file is reserved for the call that a thread is making."""
+        return self.has(thread, node) and self._follows(thread)
 
     def has(self, thread: int, node: int) -> bool:
         """Return whether the file of a node is reserved for a thread."""

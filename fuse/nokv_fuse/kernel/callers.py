@@ -111,6 +111,14 @@ def process_of(thread: int) -> int:
         return 0
 
 
+def is_umount(thread: int) -> bool:
+    """Return whether a thread belongs to umount(8)."""
+    try:
+        return Path(f"/proc/{thread}/comm").read_bytes() == b"umount\n"
+    except OSError:
+        return False
+
+
 def origin_of(thread: int) -> tuple[int, int, int]:
     """Return a thread's parent, session and start since the boot; zeros if it is not visible."""
     try:

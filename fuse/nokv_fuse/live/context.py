@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import count
 from typing import Final
 
 from nokv.client import AsyncClient
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.cluster_locks import Locking
@@ -109,6 +111,12 @@ class Context:
         self.listings: dict[int, Listing] = {}
         """The open directories, by handle."""
         self.listing_numbers = count(1)
+
+    async def read_root(self) -> None:
+        """Read the attributes of the root, so that umount(8) works if the cluster is gone."""
+        root = self.nodes.root
+        with suppress(OSError):
+            self.cache.keep_last(root, (await self.requests.read(GetAttr(root.at), AttrReply)).attr)
 
     def _on_recall(self, directory: At, version: int) -> None:
         self.invalidator.watch(directory, version)

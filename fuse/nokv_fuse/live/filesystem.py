@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.locks import FileLocks
 from nokv_fuse.live.open_create import Opening
@@ -11,6 +13,7 @@ from nokv_fuse.live.rename_unlink import RenameUnlink
 from nokv_fuse.live.xattrs import Xattrs
 from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.stats import CacheStats, Stats
+from nokv_fuse.values import Entry, Who
 
 
 class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, Xattrs, Filesystem):
@@ -26,6 +29,20 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
     async def follow_top(self) -> None:
         """Switch to the directory that has replaced the root."""
         await self.replacements.follow_top()
+
+    def last_attributes(self, who: Who, node: int) -> Entry | None:
+        """Return what a directory last had, without a lifetime."""
+        del who
+        found = self.nodes.get(node)
+        attr = found.kept[0] if found.kept is not None else found.last
+        return None if attr is None else self.entries.unconfirmed(found, attr)
+
+    async def removed_directory(self, node: int) -> Entry | None:
+        """Return a directory that another machine has removed, and not replaced."""
+        found = self.nodes.known(node)
+        if found is None or found.last is None or not await self.tree.is_removed(found):
+            return None
+        return self.entries.unconfirmed(found, replace(found.last, nlink=0))
 
     def stats(self) -> Stats:
         """Return the state of caches and connections."""

@@ -109,6 +109,19 @@ class Entries:
         """Return the attributes without asking the cluster. The kernel must not keep them."""
         return self._shown(file.node, file.contents.attr, 0.0, file)
 
+    def unconfirmed(self, node: Node, attr: Attr) -> Entry:
+        """Return attributes that the cluster cannot confirm. The kernel must not keep them."""
+        return self._shown(node, attr, 0.0)
+
+    def expire_directories(self, directory: Node) -> None:
+        """Expire the attributes of a directory that another machine has changed, and those above.
+
+        A program may have waited for that change. tar(1) fails if its first stat(2) is older.
+        """
+        for one in self.nodes.directories(directory):
+            self.cache.outdated(one)
+            self.table.shared.kernel.forget_attributes(one.id)
+
     def from_overlay(self, node: Node, attr: Attr, hole_bytes: int, now_ns: int) -> Entry:
         """Return the entry for attributes from the overlay of write-back."""
         self.cache.give(node, attr, hole_bytes, now_ns)
@@ -155,7 +168,9 @@ class Entries:
                 if shared.journal is None and leases_names(shared.requests, self.cache)
                 else None
             )
-        return None if kind == _SYMLINK or self.cache.valid_s == FOREVER_S else 0.0
+        if kind == _SYMLINK and ((node := self.nodes.of(attr)) is None or node.target is None):
+            return None
+        return None if self.cache.valid_s == FOREVER_S else 0.0
 
     def _owned(self, attr: Attr) -> Attr:
         return attr if self.owner is None else replace(attr, uid=self.owner[0], gid=self.owner[1])

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
 from nokv.client.inner import expect
+from nokv.errors import NotFound
 from nokv.types.commands import Create, Link, Mkdir, Mknod, Op, Predicate, Rename, Symlink
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.results import Done, Made, Result
@@ -17,6 +19,10 @@ from nokv_fuse.live.attributes import Attributes
 from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error, lost_in_crash
+
+RECENT_NS: Final = 10 * 10**9
+"""An older inode had its name before the kernel got the attributes of its directory. This allows
+for clocks that differ."""
 
 
 class Names(Attributes):
@@ -33,7 +39,13 @@ class Names(Attributes):
         caller = self.permissions.caller(who, directory)
         is_repeated, before = self.lookups.is_repeating(who.pid), self.nodes.named(parent, name)
         sent_ns = time.monotonic_ns()
-        found = await self.lookups.look_up(who, caller, directory, name)
+        self.reservations.looking_up(who.pid)
+        try:
+            found = await self.lookups.look_up(who, caller, directory, name)
+        except NotFound:
+            if before is not None:
+                self._saw_change(directory, self.requests.clock.now_ns())
+            raise
         if tree.is_original(found.attr):
             return await self._private_copy(parent, name)
         known = self.nodes.named(parent, name)
@@ -43,6 +55,10 @@ class Names(Attributes):
             self.removals.contend((parent, name))
         entry = self.entries.looked_up(found, parent, name, sent_ns)
         node = self.nodes.get(entry.node)
+        if node is not before:
+            self._saw_change(directory, found.attr.ctime_ns)
+        if found.target is not None and self.table.shared.journal is None and not tree.snapshot:
+            node.target, entry = found.target, replace(entry, name_s=0.0)
         if is_repeated and found.body is not None and (found.access or 0) & os.R_OK:
             self.reservations.add(who.pid, self.table.adopt(node, found.body))
             found = replace(found, body=None, is_reserved=True)
@@ -55,6 +71,12 @@ class Names(Attributes):
         remember(self.lookups.doubted, who.pid, node)
         self.kernel.forget_attributes(node.id)
         return replace(entry, valid_s=0.0)
+
+    def _saw_change(self, directory: Node, ctime_ns: int) -> None:
+        """Note a name that is new to the kernel, or gone. It may have changed at this time."""
+        is_recent = ctime_ns > self.requests.clock.now_ns() - RECENT_NS and not self.tree.snapshot
+        if is_recent and self.cache.is_behind(directory, ctime_ns, time.monotonic_ns()):
+            self.entries.expire_directories(directory)
 
     def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
         """Return what `lookup` would for a file in a scan, or None if that has to wait."""

@@ -51,7 +51,7 @@ class Opening(Names, Closing):
             self.tree.need_writable()
         found = self.nodes.get(node)
         asked = self.cache.ask(found, time.monotonic_ns() - int(OPEN_S * 1e9))  # by its LOOKUP
-        is_retry = self.lookups.is_retrying(who.pid)
+        is_retry = self.lookups.is_retrying(who.pid) or self.reservations.is_own(who.pid, node)
         file, known = await self._find_file(who, found, flags, is_retry=is_retry)
         # A late reply about a removed file also retires its node, as if it had left the trash.
         is_held = self.removals.has(found) or self.reservations.has(who.pid, node)
@@ -88,7 +88,8 @@ class Opening(Names, Closing):
     ) -> tuple[File, int]:
         """Return the current file of a node, and the newest version that was known before."""
         caller = self.permissions.caller(who, node)
-        found = await self.lookups.open(who, caller, node, is_open=node.id in self.table.files)
+        is_open = node.id in self.table.files
+        found = await self.lookups.open(who, caller, node, is_open=is_open, is_retry=is_retry)
         body = None if found is None else found.body
         if found is not None:
             try:

@@ -70,6 +70,24 @@ class Tree:
             return is_replaced
         return False
 
+    async def is_removed(self, directory: Node) -> bool:
+        """Return whether a directory is gone, and nothing has replaced it or one above it."""
+        requests = self._requests
+        if self.snapshot or await requests.find(directory.at):
+            return False
+        for _, above, name in self._nodes.places(directory):
+            try:
+                await requests.attributes(At(above.view, above.inode, (name,), follow=False))
+            except Stale:
+                continue
+            except NotFound:
+                path = self._nodes.path(above)
+                if above.is_top or (path is not None and await requests.find(path, above.at)):
+                    return True
+            else:
+                break
+        return False
+
     def above(self, node: Node) -> list[At]:
         """Return the directories above a node, up to the root of the volume."""
         root = self._nodes.root.at

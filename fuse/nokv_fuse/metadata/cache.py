@@ -74,6 +74,10 @@ class Found(Struct, frozen=True):
     """Whether the lookup has opened the file, which took over the body."""
     is_leased: bool = False
     """As in `AttrReply`."""
+    is_from_page: bool = False
+    """Whether it may have been read before the call began."""
+    target: bytes | None = None
+    """That of a symbolic link, if the call is repeated."""
 
 
 class Scan(Struct):
@@ -138,6 +142,10 @@ class Cache:
         if asked.node.changes == asked.changes + 2 * is_result:
             asked.node.kept = attr, asked.sent_ns + self._valid_ns
 
+    def keep_last(self, directory: Node, attr: Attr) -> None:
+        """Note attributes that the kernel does not get now."""
+        directory.last = directory.last or attr
+
     def drop(self, node: Node) -> None:
         """Forget the attributes of an inode."""
         node.kept = None
@@ -162,6 +170,8 @@ class Cache:
         version = attr.version
         if version >= node.version:
             node.version, node.gid, node.acls, node.read_ns = version, attr.gid, attr.acls, now_ns
+            if node.is_directory:
+                node.last = attr
         if node.given != version:
             if node.given and now_ns - node.given_ns < self._valid_ns:
                 node.mixed_until_ns = now_ns + self._valid_ns
@@ -169,6 +179,12 @@ class Cache:
         node.given_ns = now_ns
         if hole_bytes is not None:
             node.holes = attr.generation, hole_bytes
+
+    def is_behind(self, directory: Node, ctime_ns: int, now_ns: int) -> bool:
+        """Return whether the kernel may still use attributes of a directory from before a time."""
+        known = directory.kept[0] if directory.kept is not None else directory.last
+        is_valid = now_ns - directory.given_ns < self._valid_ns
+        return is_valid and known is not None and known.ctime_ns < ctime_ns
 
     def committed(self, node: Node, version: int) -> None:
         """Note the version that a batch has given to attributes which the kernel has already."""

@@ -76,6 +76,11 @@ class Listing:
         return self._last.page
 
     @property
+    def ctime_ns(self) -> int:
+        """That of the directory when the last entries were read."""
+        return self._last.page.directory.ctime_ns if self._last is not None else 0
+
+    @property
     def age_s(self) -> float:
         """How long ago the last entries were read."""
         return self._age_ns / 1e9

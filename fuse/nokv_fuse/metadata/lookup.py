@@ -43,6 +43,9 @@ OPEN_S: Final = 0.05
 RETRY_S: Final = 1.0
 """The same after ESTALE, when the open must succeed."""
 
+LINK_ATTEMPTS: Final = 16
+"""How often a repeated call looks up a symbolic link that is replaced before its target is read."""
+
 
 class Lookups:
     """Resolves names, and revalidates them before an open."""
@@ -69,6 +72,8 @@ class Lookups:
         self.moves: Final = Moves(requests, nodes, cache, new_paths, self.expect_repeat)
         self.doubted: Final[dict[int, Node]] = {}
         """For each thread, the result of its last lookup if a wrong path may have led to it."""
+        self._own: dict[int, Attr] = {}
+        """For each thread, the result of its last lookup if that was read during its call."""
 
     # ------------------------------------------------------------ names
 
@@ -81,6 +86,7 @@ class Lookups:
         """
         self._drop(who.pid)
         self.doubted.pop(who.pid, None)
+        self._own.pop(who.pid, None)
         await self.moves.outwait(who.pid, directory)
         try:
             return await self._find(who, caller, directory, name)
@@ -95,11 +101,26 @@ class Lookups:
 
     async def _find(self, who: Who, caller: Caller, directory: Node, name: bytes) -> Found:
         is_repeated = who.pid in self._retries or self.is_repeating(who.pid)
-        reply, body = await self._ask(who, caller, directory, name)
+        opens = self._will_open(who, directory, name)
+        if not opens and self._cache.is_scanning(who):
+            at = self.moves.path(directory) or directory.at
+            listed = await self.scan(who, caller, directory, at, name)
+            if listed is not None and self._is_usable(listed):
+                return Found(listed.attr, listed.hole_bytes, is_from_page=True)
+        self._cache.drop_page(who)
+        reply, body = await self._ask(caller, directory, name, opens=opens)
         if self.is_overtaken(reply.attr):
             if body is not None:
                 body.close()
-            reply, body = await self._ask(who, caller, directory, name)
+            reply, body = await self._ask(caller, directory, name, opens=opens)
+        for _ in range(LINK_ATTEMPTS if is_repeated else 0):
+            if reply.attr.mode >> 12 != FileType.SYMLINK:
+                break
+            with suppress(Stale):
+                read = ReadLink(At(reply.attr.view, reply.attr.inode))
+                link = await self._requests.read(read, BytesReply, caller)
+                return Found(reply.attr, target=link.data)
+            reply, body = await self._ask(caller, directory, name, opens=opens)
         attr = reply.attr
         if body is not None:
             return Found(attr, reply.hole_bytes, body, reply.access)
@@ -115,15 +136,9 @@ class Lookups:
         return Found(attr, reply.hole_bytes, is_leased=reply.is_leased)
 
     async def _ask(
-        self, who: Who, caller: Caller, directory: Node, name: bytes
+        self, caller: Caller, directory: Node, name: bytes, *, opens: bool
     ) -> tuple[AttrReply, OpenBody | None]:
         requests, path = self._requests, self.moves.path(directory)
-        opens = self._will_open(who, directory, name)
-        if not opens and self._cache.is_scanning(who):
-            found = await self.scan(who, caller, directory, path or directory.at, name)
-            if found is not None and self._is_usable(found):
-                return found, None
-        self._cache.drop_page(who)
         if requests.core.router.format < MAPS_FORMAT:
             await self.moves.find(directory)
         known = self._nodes.named(directory.id, name)
@@ -152,9 +167,11 @@ class Lookups:
         return attr.version < node.version
 
     def _is_usable(self, found: AttrReply) -> bool:
-        """Return whether a page may answer. Changes of an open file do not check its path."""
-        node = self._nodes.of(found.attr)
-        return node is None or (node.is_current(found.attr) and node.id not in self._open_files)
+        """Return whether a page may answer. Only LOOKUP checks the path of some inodes."""
+        if (node := self._nodes.of(found.attr)) is None:
+            return True
+        is_unchecked = node.id in self._open_files or node.target is not None
+        return node.is_current(found.attr) and not is_unchecked
 
     def on_page(self, who: Who, directory: Node, name: bytes) -> AttrReply | None:
         """Return what `look_up` would, if the caller's page has it."""
@@ -166,7 +183,13 @@ class Lookups:
         if found is None or self._will_open(who, directory, name) or not self._is_usable(found):
             return None
         cache.advance(scan, directory, name, now_ns)
+        self._own.pop(who.pid, None)
         return found
+
+    def own_result(self, thread: int, node: Node) -> Attr | None:
+        """Return the attributes of a file if the thread's last lookup has read them."""
+        attr = self._own.get(thread)
+        return attr if attr is not None and node.is_of(attr) else None
 
     async def _check_absent(self, who: Who, caller: Caller, directory: Node, name: bytes) -> None:
         """Raise Stale if a moved directory lacks a name that the one at its old path has."""
@@ -208,6 +231,8 @@ class Lookups:
         """Keep a file for the OPEN that probably follows."""
         if found.attr.mode >> 12 == FileType.REGULAR:
             self._cache.looked_up(who, node, time.monotonic_ns())
+            if who.pid and not found.is_from_page:
+                remember(self._own, who.pid, found.attr)
         if found.body is None and not found.is_reserved:
             return
         self._drop(who.pid)
@@ -245,9 +270,12 @@ class Lookups:
 
     # ------------------------------------------------------------ files and directories
 
-    async def open(self, who: Who, caller: Caller, node: Node, *, is_open: bool) -> Found | None:
+    async def open(
+        self, who: Who, caller: Caller, node: Node, *, is_open: bool, is_retry: bool
+    ) -> Found | None:
         """Return the file that the kernel opens, with its contents unless it is reserved.
 
+        `is_retry`: the call has got ESTALE before, and its own lookup has found the file.
         Return None if the file has no name any more, and is open already or was Stale.
 
         Raises:
@@ -258,7 +286,7 @@ class Lookups:
             self._timers.pop(who.pid).cancel()
             self.call_ended(who.pid)
             return found
-        is_retry = self._is_retry(who.pid)
+        self.call_ended(who.pid)
         names = [] if is_retry else self._names(node)
         if who.uid and len(names) == 1 and (found := await self._open_as(caller, node, names[0])):
             return found
@@ -330,11 +358,15 @@ class Lookups:
         retry_s = self._retries.get(who.pid, 0.0)
         if now_s < retry_s:  # an OPEN may follow, which must succeed too
             self._retries[who.pid] = min(retry_s, now_s + OPEN_S)
+        if node.target is not None and not node.links:
+            return node.target
         names = [] if now_s < retry_s else self._names(node)
         reading = self._requests.read(ReadLink(node.at), BytesReply, caller)
         checks = (self._check(who.pid, node, at) for at in names)
         target, *elsewhere = await asyncio.gather(reading, *checks, return_exceptions=True)
         for error in (*elsewhere, target):
+            if isinstance(error, Stale):
+                self.expect_repeat(who.pid)
             if isinstance(error, BaseException):
                 raise error
         return expect(target, BytesReply).data

@@ -99,6 +99,9 @@ class Node(Struct, eq=False, gc=False):
     """Whether this mount has begun a command that removes a name of the file."""
     unbound: Name | None = None
     """The name that it lost last. A running system call may have found it by that name."""
+    target: bytes | None = None
+    """That of a symbolic link which a repeated call has looked up. Its name then gets no lifetime,
+    so each READLINK follows a LOOKUP, and can succeed even if the link is replaced again."""
 
     # Only `Cache` writes the following fields.
 
@@ -107,6 +110,8 @@ class Node(Struct, eq=False, gc=False):
     kept: tuple[Attr, int] | None = None
     """The attributes of a directory or an open file, and until when the kernel may use them
     (monotonic). Those of a file may be newer by now: see `File.contents`."""
+    last: Attr | None = None
+    """The newest attributes of a directory, however old they are."""
     ctimes: Ctimes = None
     """Those of `Contents`, while the file is not open."""
     holes: Holes = (0, 0)

@@ -33,7 +33,12 @@ from nokv_fuse.metadata.nodes import UNRECORDED
 from nokv_fuse.modes import Mount, live_mount, snapshot_mount
 from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.signals import Stopper, commit_before_stop
-from nokv_fuse.process.startup_checks import avoid, need_format, need_visible_storage
+from nokv_fuse.process.startup_checks import (
+    avoid,
+    has_read_only_keys,
+    need_format,
+    need_visible_storage,
+)
 from nokv_fuse.process.succession import Succession
 from nokv_fuse.readers.limits import automatic_count
 from nokv_fuse.readers.pool import Pool
@@ -56,6 +61,7 @@ if TYPE_CHECKING:
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 LISTEN_PAUSE_S: Final = 0.5
 NOT_OPEN: Final = "some users may not read this snapshot, so each open asks the cluster"
+READ_ONLY_KEYS: Final = "the object store refuses writes with these keys, so most writes will fail"
 
 
 async def run(
@@ -94,6 +100,8 @@ async def run(
             how = with_defaults(how, await fs.core.read_volume())
             await use_default(fs.core, default_cache)
             await fs.core.object_store()  # or programs would lose what they overwrite
+            if not read_only:
+                how = how._replace(has_read_only_keys=await has_read_only_keys(fs.core))
             await fs.core.storage.shared_caches()  # or the first read would load their client
             if how.snapshot:
                 top = await find_in_snapshot(fs, how.snapshot, how.subdir)
@@ -114,6 +122,8 @@ async def run(
                     record_source(directory, alias, source)
                 if top.snapshot is not None and not (how.squash or is_immutable):
                     device.warnings.append(NOT_OPEN)
+                if how.has_read_only_keys:
+                    device.warnings.append(READ_ONLY_KEYS)
                 stopper = Stopper(directory, device_of(directory), device, channel)
                 succession = None
                 if channel is not None:
@@ -132,6 +142,7 @@ async def run(
                     pages=pages,
                     is_immutable=is_immutable,
                     succession=succession,
+                    stopper=stopper,
                 )
                 return ended.has_lost_changes
 
@@ -170,11 +181,13 @@ async def answer(
     is_immutable: bool = False,
     shows_snapshots: bool = True,
     succession: Succession | None = None,
+    stopper: Stopper | None = None,
 ) -> Mount:
     """Answer the requests of a mount until its end, and store what programs have written.
 
     Return the mount, which knows of losses. `pages` gets the page of metrics. `succession` is
-    for a mount with a keeper. The other arguments are those of `run` and `Context`.
+    for a mount with a keeper, and `stopper` for one that signals end. The other arguments are
+    those of `run` and `Context`.
     """
     watching = None
     if how.is_private and os.geteuid() != fs.core.caller.uid:
@@ -194,6 +207,9 @@ async def answer(
             watching = asyncio.create_task(
                 watch_access(fs, top.snapshot, how.wait_s, mount.fs, is_checked=is_first)
             )
+        if stopper is not None:
+            stopper.mount = mount
+        await mount.live.read_root()
         if mount.journal is not None:
             commit_before_stop(mount.journal)
         metrics = Metrics()

@@ -1,17 +1,25 @@
-"""Refuses a mount that would hide its own files, or whose cluster is too old."""
+"""Checks a new mount: that it hides none of its own files, and what cluster and store allow."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import secrets
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from nokv.client.inner import Core, expect
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, ObjectStoreDenied, ObjectStoreError
+from nokv.objects.layout import PROBES_PREFIX
+from nokv.objects.retry import RetryingStore
 from nokv.types.formats import PUBLISH_FORMAT
 from nokv.wire.rpc import Status, StatusReply
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
+
+PROBE_S: Final = 5.0
 
 
 def avoid(directory: str) -> None:
@@ -56,6 +64,21 @@ async def need_format(core: Core) -> None:
     message = f"these nodes are too old for a mount that can write: {', '.join(old)}"
     hint = "upgrade them, or mount with --read-only; nokv member list shows their formats"
     raise ConfigError(message, hint=hint)
+
+
+async def has_read_only_keys(core: Core) -> bool:
+    """Return whether the store refuses an empty object. A token writes with the nodes' keys."""
+    store, name = await core.object_store(), PROBES_PREFIX + secrets.token_hex(16)
+    if core.caller.token or not isinstance(store, RetryingStore):
+        return False
+    with suppress(ObjectStoreError, TimeoutError):
+        async with asyncio.timeout(PROBE_S):
+            try:
+                await store.inner.put(name, b"")
+            except ObjectStoreDenied:
+                return True
+            await store.inner.delete([name])
+    return False
 
 
 def need_visible_storage(core: Core, directory: str) -> None:

@@ -93,6 +93,7 @@ async def take_over(channel: KeeperChannel, ledger: Ledger, connection: int, err
             pages=pages,
             is_immutable=start["is_frozen"],
             succession=succession,
+            stopper=stopper,
         )
     finally:
         for task in tasks:

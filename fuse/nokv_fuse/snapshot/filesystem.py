@@ -137,6 +137,10 @@ class SnapshotFilesystem(LiveFilesystem):
         found = await self._metadata.read_inode(who, inode)
         return self._guarded(self.entries.received(inode, _attr(found), found.hole_bytes))
 
+    def last_attributes(self, who: Who, node: int) -> Entry | None:
+        """Return what a directory last had, unless `getattr` has to check the caller."""
+        return None if self._is_guarded and who.uid else super().last_attributes(who, node)
+
     def readlink_at_once(self, node: int) -> bytes | None:
         """Return what `readlink` would."""
         return self._metadata.value(self.nodes.get(node))

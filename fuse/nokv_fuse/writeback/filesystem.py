@@ -300,6 +300,12 @@ class WriteBackFilesystem(Filesystem):
     def forget(self, node: int, count: int) -> None:
         self.live.forget(node, count)
 
+    def last_attributes(self, who: Who, node: int) -> Entry | None:
+        return self.live.last_attributes(who, node)
+
+    async def removed_directory(self, node: int) -> Entry | None:
+        return None if self.journal.is_held else await self.live.removed_directory(node)
+
     async def follow_top(self) -> None:
         root = self.live.nodes.root
         was_delegable = root.at == self.journal.root

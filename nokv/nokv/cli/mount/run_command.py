@@ -371,6 +371,7 @@ async def _serve(
     from nokv_fuse.kernel.device import Device
     from nokv_fuse.live.mount_root import Cover, find_top
     from nokv_fuse.process.serve import answer
+    from nokv_fuse.process.startup_checks import has_read_only_keys
     from nokv_fuse.settings import Settings, with_defaults, with_token
 
     requests = Requests(mount.core, Options(WAIT_S))
@@ -388,6 +389,7 @@ async def _serve(
         cache_metadata=options.cache_metadata,
         cache_locks=options.cache_locks,
         write_back=options.write_back,
+        has_read_only_keys=await has_read_only_keys(mount.core),
     )
     how = with_defaults(how, await mount.core.read_volume())
     device = Device("", place.directory, kernel_checks=program.kernel_checks, made=program.mount)

@@ -22,7 +22,7 @@ from nokv.types.values import ACCESS_LIST
 from nokv_fuse.files import reservations
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import lookup
-from nokv_fuse.values import Who
+from nokv_fuse.values import Changes, Who
 
 READER = Who(1000, 1000, 7, is_squashed=True)
 PIECE_BYTES = 20_000
@@ -238,9 +238,24 @@ def test_a_late_open_crosses_a_rename_of_this_mount(monkeypatch: pytest.MonkeyPa
     run(test, valid_s=600.0)
 
 
+def test_a_repeated_open_succeeds_however_long_its_thread_stalls(monkeypatch) -> None:
+    for module, name in (lookup, "OPEN_S"), (reservations, "RETRY_S"):
+        monkeypatch.setattr(module, name, 0.0)
+
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        node = await repeated_lookup(other, fs)
+        await other.rename("/h", "/f")
+        handle = (await fs.open(READER, node, os.O_RDONLY)).handle
+        assert await fs.read(handle, 0, 9) == b"g"
+
+    run(test)
+
+
 def test_an_open_after_a_repeated_stat_still_checks_its_name() -> None:
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         node = await repeated_lookup(other, fs)
+        fs.lookups.call_ended(READER.pid)  # as after a second
+        assert (await fs.lookup(READER, 1, b"f")).node == node
         fs.lookups._drop(READER.pid)
         await other.rename("/h", "/f")
         with pytest.raises(Stale):
@@ -260,14 +275,88 @@ def test_a_repeated_open_needs_the_permission() -> None:
     run(test)
 
 
-def test_a_reservation_expires_without_an_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reservations, "RETRY_S", 0.0)
+@pytest.mark.parametrize("end", ["time", "lookup"])
+def test_a_reservation_ends_without_an_open(end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if end == "time":
+        monkeypatch.setattr(reservations.Reservations, "_follows", lambda *_: False)
+        monkeypatch.setattr(reservations, "RETRY_S", 0.0)
 
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         node = await repeated_lookup(other, fs)
         fs.forget(node, 1)
         assert node in fs.table.files
-        await other.stat("/")
+        await other.mkdir("/d")
+        if end == "lookup":
+            await fs.lookup(READER, 1, b"d")
         assert (fs.table.files, fs.nodes.known(node)) == ({}, None)
+
+    run(test)
+
+
+CHANGES = [Changes(mode=0o600), Changes(uid=5), Changes(mtime_ns=5), Changes(size=0)]
+
+
+@pytest.mark.parametrize("changes", CHANGES)
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_change_succeeds_although_each_file_that_it_finds_is_replaced(changes, *, is_open):
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        async def attempt() -> None:
+            node = (await fs.lookup(ROOT, 1, b"f")).node
+            if is_open:
+                await fs.open(READER, node, os.O_RDONLY)
+            await other.write_bytes("/new", b"new")
+            await other.rename("/new", "/f")
+            last.append(await other.stat("/f"))
+            await fs.setattr(ROOT, node, changes, None)
+
+        last = []
+        await other.write_bytes("/f", b"old")
+        try:
+            await attempt()
+        except Stale:
+            await attempt()
+        assert await other.stat("/f") == last[-1]
+
+    run(test)
+
+
+@pytest.mark.parametrize("who", [Who(0, 0, 0), READER])
+def test_a_change_is_repeated_if_its_lookup_or_its_permission_is_unsure(who: Who) -> None:
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        await other.write_bytes("/f", b"old")
+        node = (await fs.lookup(who, 1, b"f")).node
+        await other.unlink("/f")
+        with pytest.raises(Stale):
+            await fs.setattr(who, node, Changes(mode=0o600), None)
+
+    run(test)
+
+
+def test_a_change_never_skips_a_file_that_has_only_moved() -> None:
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        await other.write_bytes("/f", b"old")
+        node = (await fs.lookup(ROOT, 1, b"f")).node
+        await other.rename("/f", "/g")
+        with pytest.raises(Stale):
+            await fs.setattr(ROOT, node, Changes(mode=0o600), None)
+
+    run(test)
+
+
+def test_a_repeated_call_follows_a_link_that_is_replaced_again() -> None:
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        async def point_to(target: str) -> None:
+            await other.symlink(target, "/new")
+            await other.rename("/new", "/latest")
+
+        await point_to("one")
+        first = await fs.lookup(READER, 1, b"latest")
+        await point_to("two")
+        with pytest.raises(Stale):
+            await fs.readlink(READER, first.node)
+        second = await fs.lookup(READER, 1, b"latest")
+        assert second.name_s == (await fs.lookup(ROOT, 1, b"latest")).name_s == 0
+        await point_to("three")
+        assert await fs.readlink(READER, second.node) == b"two"
 
     run(test)

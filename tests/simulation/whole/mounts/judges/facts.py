@@ -14,8 +14,6 @@ from nokv.server.shard.name_leases import GRANTED_S
 
 NOTICE_S = 0.3
 """The reference notices within this time that a client has lost its session."""
-LOSS_S = 6.0
-"""A publish that fails has begun at most so long after the write."""
 BACKOFF_S = 2.0
 """A client gives up when the pause before its next attempt would end after its deadline."""
 
@@ -93,9 +91,8 @@ class Facts:
         harmed_s = self.record.harmed_s
         if client.writes_back:  # After a loss, all calls fail.
             from_s = 0.0
-        if harmed_s(client, from_s - LOSS_S, to_s, Harm.REFUSALS):
-            return True
-        away_s = harmed_s(None, from_s - client.wait_s, to_s, Harm.NO_CLUSTER, Harm.NO_STORE)
+        outages = Harm.NO_CLUSTER, Harm.NO_STORE, Harm.REFUSALS
+        away_s = harmed_s(None, from_s - client.wait_s, to_s, *outages)
         if away_s > client.wait_s - BACKOFF_S:
             return True
         is_fenced = client.writes_back or place in self.record.locked.values()
