@@ -1,6 +1,7 @@
 """Programs read `.nokv/history`, against a real node."""
 
 import asyncio
+import time
 
 import pytest
 from tests.posix.conftest import Namespace
@@ -41,6 +42,7 @@ def record(cluster, machine):
 
     async def main():
         async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+            await asyncio.sleep(1 - time.time() % 1)  # Each time needs a second of its own as name.
             await moments.record_now(fs.core)
 
     asyncio.run(main())
