@@ -421,3 +421,31 @@ def test_two_machines_remove_one_tree(tmp_path: Path, user: str) -> None:
     with LocalCluster.start(1) as cluster, Namespace(cluster.addresses, tmp_path) as namespace:
         namespace.mount()
         namespace.shell(script)
+
+
+REPLACING = """
+import os, sys
+os.chdir(sys.argv[1])
+own, data = f"new-{os.getpid()}", b"x" * 9000
+for _ in range(int(sys.argv[2])):
+    with open(own, "wb") as file:
+        file.write(data)
+    os.rename(own, "cache")
+    os.symlink("cache", own)
+    os.rename(own, "latest")
+    os.chmod("latest", 0o644)
+    os.utime("cache")
+    assert os.readlink("latest") == "cache"
+    with open("latest", "rb") as file:
+        assert file.read() == data
+"""
+
+
+@pytest.mark.mount
+def test_ranks_replace_one_file_and_a_link_to_it(tmp_path: Path) -> None:
+    with LocalCluster.start(1) as cluster, Namespace(cluster.addresses, tmp_path) as namespace:
+        namespace.mount()
+        namespace.shell(f"mkdir /mnt/b; {' '.join(NOKV)} mount /mnt/b --daemon")
+        places = [str(namespace.directory), "/mnt/b"] * 4
+        ranks = [namespace.start(sys.executable, "-c", REPLACING, one, "100") for one in places]
+        assert [rank.wait(240) for rank in ranks] == [0] * len(ranks)

@@ -11,7 +11,6 @@ from nokv.client.inner import expect
 from nokv.errors import Stale
 from nokv.types.commands import Op, SetAttr
 from nokv.types.results import Made, Result
-from nokv.types.values import Attr
 from nokv_fuse.files.file import File
 from nokv_fuse.kernel.callers import uses_descriptor
 from nokv_fuse.live.context import Context
@@ -104,42 +103,44 @@ class Attributes(Context):
         self.tree.need_writable()
         if changes == UNCHANGED:  # chown(2) with neither owner nor group
             return await self.getattr(who, node, handle)
+        try:
+            return await self._setattr(who, self.nodes.get(node), changes, handle)
+        except Stale:
+            file = self.table.files.get(node)
+            if file is None or not await self._precedes_removal(who, file):
+                self.lookups.expect_repeat(who.pid)
+                raise
+        self.lookups.call_ended(who.pid)
+        file.lose_name()
+        file.set(changes._replace(size=None))
+        return self.entries.local(file)
+
+    async def _setattr(self, who: Who, node: Node, changes: Changes, handle: int | None) -> Entry:
         truncates = changes.size is not None
         if handle is not None:
             self.table.use(handle, writes=truncates)
         else:
-            await self._find_moves(self.nodes.get(node))
-            await self._check_path(who, self.nodes.get(node))
-        found, file = self.nodes.get(node), self.table.files.get(node)
+            await self._find_moves(node)
+            await self._check_path(who, node)
+        file = self.table.files.get(node.id)
+        if file is None or file.is_retired:
+            return await self._commit_attributes(who, node, changes)
+        file.truncations += truncates
         try:
-            if file is None or file.is_retired:
-                return await self._commit_attributes(who, found, changes)
-            file.truncations += truncates
-            try:
-                return await self._setattr_open(who, file, changes, handle)
-            finally:
-                file.truncations -= truncates
-        except Stale:
-            is_first_cut = truncates and not self.lookups.is_repeating(who.pid)
-            if is_first_cut or (attr := await self._before_removal(who, found)) is None:
-                self.lookups.expect_repeat(who.pid)
-                raise
-        self.lookups.call_ended(who.pid)
-        if (file := self.table.files.get(node)) is not None:
-            file.lose_name()
-            file.set(changes._replace(size=None))
-        return self.entries.unconfirmed(found, attr)
+            return await self._setattr_open(who, file, changes, handle)
+        finally:
+            file.truncations -= truncates
 
-    async def _before_removal(self, who: Who, node: Node) -> Attr | None:
-        """Return a file that this call has found, and that is deleted by now.
+    async def _precedes_removal(self, who: Who, file: File) -> bool:
+        """Return whether a repeated call has looked up a file that is deleted by now.
 
         The call then counts as before the deletion, because the kernel repeats it only once.
         """
-        attr = self.lookups.own_result(who.pid, node)
-        if attr is None or who.uid not in {0, attr.uid} or self.table.shared.journal is not None:
-            return None
+        node, may_change = file.node, who.uid in {0, file.contents.attr.uid}
+        if not may_change or not self.reservations.is_own(who.pid, node.id):
+            return False
         is_elsewhere = self.moves.may_mislead(who.pid, *self.nodes.directories(node)[:1])
-        return None if is_elsewhere or await self.requests.find(node.at) else attr
+        return not is_elsewhere and await self.requests.find(node.at) is None
 
     def setattr_at_once(
         self, who: Who, node: int, changes: Changes, handle: int | None

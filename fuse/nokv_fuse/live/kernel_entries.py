@@ -21,6 +21,9 @@ from nokv_fuse.values import FOREVER_S, Entry, stored_bytes
 
 _SYMLINK: Final = int(FileType.SYMLINK)
 
+RECENT_NS: Final = 10 * 10**9
+"""An older change precedes all attributes that the kernel still uses, even if clocks differ."""
+
 
 @dataclass
 class Entries:
@@ -113,14 +116,20 @@ class Entries:
         """Return attributes that the cluster cannot confirm. The kernel must not keep them."""
         return self._shown(node, attr, 0.0)
 
-    def expire_directories(self, directory: Node) -> None:
-        """Expire the attributes of a directory that another machine has changed, and those above.
+    def saw_change(self, directory: Node, ctime_ns: int) -> None:
+        """Expire older attributes of a directory whose names have changed, and of those above it.
 
         A program may have waited for that change. tar(1) fails if its first stat(2) is older.
         """
-        for one in self.nodes.directories(directory):
-            self.cache.outdated(one)
-            self.table.shared.kernel.forget_attributes(one.id)
+        shared = self.table.shared
+        age_ns = shared.requests.clock.now_ns() - ctime_ns
+        if age_ns > RECENT_NS or shared.requests.options.at_version:
+            return
+        directories = self.nodes.directories(directory)
+        if self.cache.is_behind(directories, ctime_ns, age_ns, time.monotonic_ns()):
+            for one in directories:
+                self.cache.outdated(one)
+                shared.kernel.forget_attributes(one.id)
 
     def from_overlay(self, node: Node, attr: Attr, hole_bytes: int, now_ns: int) -> Entry:
         """Return the entry for attributes from the overlay of write-back."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,10 +18,6 @@ from nokv_fuse.live.attributes import Attributes
 from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error, lost_in_crash
-
-RECENT_NS: Final = 10 * 10**9
-"""An older inode had its name before the kernel got the attributes of its directory. This allows
-for clocks that differ."""
 
 
 class Names(Attributes):
@@ -44,7 +39,7 @@ class Names(Attributes):
             found = await self.lookups.look_up(who, caller, directory, name)
         except NotFound:
             if before is not None:
-                self._saw_change(directory, self.requests.clock.now_ns())
+                self.entries.saw_change(directory, self.requests.clock.now_ns())
             raise
         if tree.is_original(found.attr):
             return await self._private_copy(parent, name)
@@ -56,7 +51,7 @@ class Names(Attributes):
         entry = self.entries.looked_up(found, parent, name, sent_ns)
         node = self.nodes.get(entry.node)
         if node is not before:
-            self._saw_change(directory, found.attr.ctime_ns)
+            self.entries.saw_change(directory, found.attr.ctime_ns)
         if found.target is not None and self.table.shared.journal is None and not tree.snapshot:
             node.target, entry = found.target, replace(entry, name_s=0.0)
         if is_repeated and found.body is not None and (found.access or 0) & os.R_OK:
@@ -71,12 +66,6 @@ class Names(Attributes):
         remember(self.lookups.doubted, who.pid, node)
         self.kernel.forget_attributes(node.id)
         return replace(entry, valid_s=0.0)
-
-    def _saw_change(self, directory: Node, ctime_ns: int) -> None:
-        """Note a name that is new to the kernel, or gone. It may have changed at this time."""
-        is_recent = ctime_ns > self.requests.clock.now_ns() - RECENT_NS and not self.tree.snapshot
-        if is_recent and self.cache.is_behind(directory, ctime_ns, time.monotonic_ns()):
-            self.entries.expire_directories(directory)
 
     def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
         """Return what `lookup` would for a file in a scan, or None if that has to wait."""

@@ -58,8 +58,8 @@ class Directories(Context):
         plus = plus and (cookie < ATTRIBUTES_MAX or listing.node.is_searched)
         found = await listing.entries(cookie, plus=plus, limit=limit)
         self.nodes.touch(listing)
-        if not cookie and self.cache.is_behind(listing.node, listing.ctime_ns, time.monotonic_ns()):
-            self.entries.expire_directories(listing.node)
+        if not cookie:
+            self.entries.saw_change(listing.node, listing.ctime_ns)
         self.entries.forget_surplus()
         valid_s = max(0.0, self.cache.valid_s - listing.age_s)
         return self._listed(listing.node, cookie, found, valid_s)

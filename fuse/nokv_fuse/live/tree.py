@@ -30,6 +30,8 @@ class Tree:
         """The id of the snapshot that is shown; 0: the current state."""
         self.checked_s = time.monotonic()
         """When the root was last seen at a path."""
+        self._replaced_ns = 0
+        """When the mount last switched to another root."""
         self._requests = requests
         self._nodes = nodes
         self._cache = cache
@@ -65,6 +67,7 @@ class Tree:
                 raise Stale(message) from None
             is_replaced = await was_replaced(self._requests, top) and root.at != top.at
             self.top, root.view, root.inode = top, top.at.view, top.at.inode
+            self._replaced_ns = time.monotonic_ns()
             self._cache.drop(root)
             self._nodes.touch(root)
             return is_replaced
@@ -75,14 +78,15 @@ class Tree:
         requests = self._requests
         if self.snapshot or await requests.find(directory.at):
             return False
-        for _, above, name in self._nodes.places(directory):
+        for one, above, name in self._nodes.places(directory):
             try:
                 await requests.attributes(At(above.view, above.inode, (name,), follow=False))
             except Stale:
                 continue
             except NotFound:
-                path = self._nodes.path(above)
-                if above.is_top or (path is not None and await requests.find(path, above.at)):
+                if above.is_top:
+                    return one.given_ns > self._replaced_ns
+                if (path := self._nodes.path(above)) and await requests.find(path, above.at):
                     return True
             else:
                 break

@@ -74,8 +74,6 @@ class Found(Struct, frozen=True):
     """Whether the lookup has opened the file, which took over the body."""
     is_leased: bool = False
     """As in `AttrReply`."""
-    is_from_page: bool = False
-    """Whether it may have been read before the call began."""
     target: bytes | None = None
     """That of a symbolic link, if the call is repeated."""
 
@@ -180,11 +178,19 @@ class Cache:
         if hole_bytes is not None:
             node.holes = attr.generation, hole_bytes
 
-    def is_behind(self, directory: Node, ctime_ns: int, now_ns: int) -> bool:
-        """Return whether the kernel may still use attributes of a directory from before a time."""
-        known = directory.kept[0] if directory.kept is not None else directory.last
-        is_valid = now_ns - directory.given_ns < self._valid_ns
-        return is_valid and known is not None and known.ctime_ns < ctime_ns
+    def is_behind(
+        self, directories: Sequence[Node], ctime_ns: int, age_ns: int, now_ns: int
+    ) -> bool:
+        """Return whether attributes of directories may be from before a change in the first one.
+
+        The age of the change depends on two clocks, so the first one's own ctime counts too.
+        """
+        first = directories[0]
+        known = first.kept[0] if first.kept is not None else first.last
+        is_unknown = known is not None and known.ctime_ns < ctime_ns
+        if is_unknown and now_ns - first.given_ns < self._valid_ns:
+            return True
+        return any(age_ns < now_ns - one.read_ns < self._valid_ns for one in directories[1:])
 
     def committed(self, node: Node, version: int) -> None:
         """Note the version that a batch has given to attributes which the kernel has already."""

@@ -72,8 +72,6 @@ class Lookups:
         self.moves: Final = Moves(requests, nodes, cache, new_paths, self.expect_repeat)
         self.doubted: Final[dict[int, Node]] = {}
         """For each thread, the result of its last lookup if a wrong path may have led to it."""
-        self._own: dict[int, Attr] = {}
-        """For each thread, the result of its last lookup if that was read during its call."""
 
     # ------------------------------------------------------------ names
 
@@ -86,7 +84,6 @@ class Lookups:
         """
         self._drop(who.pid)
         self.doubted.pop(who.pid, None)
-        self._own.pop(who.pid, None)
         await self.moves.outwait(who.pid, directory)
         try:
             return await self._find(who, caller, directory, name)
@@ -106,7 +103,7 @@ class Lookups:
             at = self.moves.path(directory) or directory.at
             listed = await self.scan(who, caller, directory, at, name)
             if listed is not None and self._is_usable(listed):
-                return Found(listed.attr, listed.hole_bytes, is_from_page=True)
+                return Found(listed.attr, listed.hole_bytes)
         self._cache.drop_page(who)
         reply, body = await self._ask(caller, directory, name, opens=opens)
         if self.is_overtaken(reply.attr):
@@ -183,13 +180,7 @@ class Lookups:
         if found is None or self._will_open(who, directory, name) or not self._is_usable(found):
             return None
         cache.advance(scan, directory, name, now_ns)
-        self._own.pop(who.pid, None)
         return found
-
-    def own_result(self, thread: int, node: Node) -> Attr | None:
-        """Return the attributes of a file if the thread's last lookup has read them."""
-        attr = self._own.get(thread)
-        return attr if attr is not None and node.is_of(attr) else None
 
     async def _check_absent(self, who: Who, caller: Caller, directory: Node, name: bytes) -> None:
         """Raise Stale if a moved directory lacks a name that the one at its old path has."""
@@ -231,8 +222,6 @@ class Lookups:
         """Keep a file for the OPEN that probably follows."""
         if found.attr.mode >> 12 == FileType.REGULAR:
             self._cache.looked_up(who, node, time.monotonic_ns())
-            if who.pid and not found.is_from_page:
-                remember(self._own, who.pid, found.attr)
         if found.body is None and not found.is_reserved:
             return
         self._drop(who.pid)

@@ -189,7 +189,7 @@ async def answer(
     for a mount with a keeper, and `stopper` for one that signals end. The other arguments are
     those of `run` and `Context`.
     """
-    watching = None
+    tasks: list[asyncio.Task[None]] = []
     if how.is_private and os.geteuid() != fs.core.caller.uid:
         owner = os.geteuid(), os.getegid()  # git and others refuse what is not the user's own
     try:
@@ -200,16 +200,18 @@ async def answer(
             mount = live_mount(fs, top, how, device.notifications, touch, cover, owner)
         if not shows_snapshots:
             mount = mount._replace(snapshots=None)
+        is_first = succession is None or succession.restorer is None
+        if is_first:
+            await mount.live.read_root()
+        else:  # programs are waiting
+            tasks.append(asyncio.create_task(mount.live.read_root()))
         if top.snapshot is not None and isinstance(mount.fs, SnapshotFilesystem):
-            is_first = succession is None or succession.restorer is None
             if not is_first:  # the snapshot may have been closed
                 mount.fs.guard(is_guarded=True)
-            watching = asyncio.create_task(
-                watch_access(fs, top.snapshot, how.wait_s, mount.fs, is_checked=is_first)
-            )
+            watching = watch_access(fs, top.snapshot, how.wait_s, mount.fs, is_checked=is_first)
+            tasks.append(asyncio.create_task(watching))
         if stopper is not None:
             stopper.mount = mount
-        await mount.live.read_root()
         if mount.journal is not None:
             commit_before_stop(mount.journal)
         metrics = Metrics()
@@ -233,8 +235,8 @@ async def answer(
         ready()
         await serving
     finally:
-        if watching is not None:
-            watching.cancel()
+        for task in tasks:
+            task.cancel()
         device.close()
     await mount.fs.close()
     return mount

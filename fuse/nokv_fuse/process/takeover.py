@@ -47,6 +47,7 @@ async def take_over(channel: KeeperChannel, ledger: Ledger, connection: int, err
     tables, is_reload = ledger.read(), errors >= 0
     start = json.loads(tables.start.settings)
     later = {name: start[name] for name in LATER_FIELDS if name in start}
+    later.setdefault("has_read_only_keys", True)  # 0.5.0 has not tried them
     how, directory = Settings(**start["how"], **later), start["directory"]
     made, agreed = Made(connection, start["device"]), Agreed(*start["agreed"])
     stopper = Stopper(directory, made.device, None, channel)

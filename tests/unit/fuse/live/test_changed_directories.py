@@ -9,6 +9,8 @@ from tests.unit.fuse.calls import ROOT, names, run
 
 from nokv.errors import NotFound
 from nokv_fuse.kernel.notifications import Notifications
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_top
 
 
 async def walk(fs, *path: bytes) -> list[int]:
@@ -19,7 +21,8 @@ async def walk(fs, *path: bytes) -> list[int]:
 
 
 @pytest.mark.parametrize("sign", ["a new name", "a removed name", "a listing"])
-def test_a_program_that_has_waited_for_a_name_gets_current_attributes(sign: str) -> None:
+@pytest.mark.parametrize("is_walked", [False, True])
+def test_a_program_that_has_waited_for_a_name_gets_current_attributes(sign, *, is_walked) -> None:
     expired = []
 
     async def test(_, other, fs) -> None:
@@ -34,6 +37,8 @@ def test_a_program_that_has_waited_for_a_name_gets_current_attributes(sign: str)
         assert not {out, step} & set(expired)
         await other.create("/out/result")
         await other.rename("/out/step/BUSY", "/out/step/DONE")
+        if is_walked:
+            await fs.lookup(ROOT, out, b"step")
         if sign == "a listing":
             await names(fs, step)
         else:
@@ -63,5 +68,21 @@ def test_only_a_directory_without_a_successor_counts_as_removed(path: str, chang
             assert (entry.attr.nlink, entry.valid_s) == (0, 0)
         else:
             assert entry is None
+
+    run(test)
+
+
+def test_a_directory_below_a_replaced_root_does_not_count_as_removed() -> None:
+    async def test(_, other, whole) -> None:
+        await other.mkdir("/a/b/c", parents=True)
+        fs = LiveFilesystem(other, await find_top(whole.requests, (b"a",)))
+        *_, old = await walk(fs, b"b", b"c")
+        await other.publish("/a", {"new/f": b""}, "replace")
+        await fs.follow_top()
+        (new,) = await walk(fs, b"new")
+        await other.remove_tree("/a/new")
+        assert await fs.removed_directory(old) is None
+        assert await fs.removed_directory(new) is not None
+        await fs.close()
 
     run(test)

@@ -321,9 +321,10 @@ def test_a_change_succeeds_although_each_file_that_it_finds_is_replaced(changes,
 
 
 @pytest.mark.parametrize("who", [Who(0, 0, 0), READER])
-def test_a_change_is_repeated_if_its_lookup_or_its_permission_is_unsure(who: Who) -> None:
+def test_a_repeated_change_fails_if_its_lookup_or_its_permission_is_unsure(who: Who) -> None:
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"old")
+        fs.lookups.expect_repeat(who.pid)
         node = (await fs.lookup(who, 1, b"f")).node
         await other.unlink("/f")
         with pytest.raises(Stale):
@@ -332,11 +333,12 @@ def test_a_change_is_repeated_if_its_lookup_or_its_permission_is_unsure(who: Who
     run(test)
 
 
-def test_a_change_never_skips_a_file_that_has_only_moved() -> None:
+@pytest.mark.parametrize("place", ["another name", "the trash"])
+def test_a_change_never_skips_a_file_that_lives_on(place: str) -> None:
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"old")
         node = (await fs.lookup(ROOT, 1, b"f")).node
-        await other.rename("/f", "/g")
+        await (other.trash.put("/f") if place == "the trash" else other.rename("/f", "/g"))
         with pytest.raises(Stale):
             await fs.setattr(ROOT, node, Changes(mode=0o600), None)
 
