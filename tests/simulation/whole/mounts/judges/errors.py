@@ -87,9 +87,14 @@ def _had_names(facts: Facts, call: Call) -> bool:
 
 
 def _may_be_stale(facts: Facts, call: Call, file: tuple) -> bool:
-    """A removed file remains readable, unless it was changed in place just before."""
+    """A removed file remains readable, unless it was changed in place just before.
+
+    After a lost session, it remains so only for the collector's grace, which is short here.
+    """
     if facts.gone_s[file] > call.done_s:
         return False
+    if facts.lost_sessions(call.client, call.since_s, call.done_s):
+        return True
     return " read " not in call.text or facts.tracks[file].changes(call.since_s, call.done_s) > 0
 
 
