@@ -73,14 +73,7 @@ async def _restart_s(cluster: LocalCluster, build: Build) -> float:
 
 
 async def _longest_write_ms(fs: AsyncClient, work: asyncio.Future[Any]) -> float:
-    longest_s = 0.0
-    while not work.done():
-        begun_s = time.perf_counter()
-        await fs.create(f"/write-{next(_numbers)}")
-        longest_s = max(longest_s, time.perf_counter() - begun_s)
-        await asyncio.wait([work], timeout=PAUSE_S)
-    await work
-    return longest_s * 1e3
+    return 1e3 * await workloads.longest_write_s(fs, "/write-", work, PAUSE_S)
 
 
 def _children_s() -> float:

@@ -9,7 +9,7 @@ import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from nokv.client.fs import AsyncClient
 
@@ -109,3 +109,17 @@ async def stats(fs: AsyncClient, directory: str, outstanding: int, seconds: floa
     return await keep_busy(
         outstanding, seconds, lambda: fs.stat(f"{directory}/{rng.randrange(STAT_FILES):06d}")
     )
+
+
+async def longest_write_s(
+    fs: AsyncClient, prefix: str, work: asyncio.Future[Any], pause_s: float
+) -> float:
+    """Create files whose paths begin with `prefix` until `work` ends. Return the longest create."""
+    longest_s = 0.0
+    while not work.done():
+        begun_s = time.perf_counter()
+        await fs.create(f"{prefix}{begun_s}")
+        longest_s = max(longest_s, time.perf_counter() - begun_s)
+        await asyncio.wait([work], timeout=pause_s)
+    await work
+    return longest_s

@@ -48,14 +48,9 @@ def _change(bench: Bench, cluster: LocalCluster, *words: str) -> None:
 
 async def _under_writes(fs: AsyncClient, name: str, work: Callable[[], object]) -> Figures:
     await fs.mkdir(f"/{name}")
-    begun_s, longest_s = time.perf_counter(), 0.0
+    begun_s = time.perf_counter()
     working = asyncio.create_task(asyncio.to_thread(work))
-    while not working.done():
-        start_s = time.perf_counter()
-        await fs.create(f"/{name}/{start_s}")
-        longest_s = max(longest_s, time.perf_counter() - start_s)
-        await asyncio.wait([working], timeout=PAUSE_S)
-    await working
+    longest_s = await workloads.longest_write_s(fs, f"/{name}/", working, PAUSE_S)
     took_s = time.perf_counter() - begun_s
     print(f"{name}: {took_s:.1f} s, longest write {longest_s:.2f} s", flush=True)
     return {(f"operate-{name}", "s"): took_s, (f"operate-{name}-longest-write", "s"): longest_s}

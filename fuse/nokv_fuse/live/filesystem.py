@@ -34,8 +34,7 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
         """Return what a directory last had, without a lifetime."""
         del who
         found = self.nodes.get(node)
-        attr = found.kept[0] if found.kept is not None else found.last
-        return None if attr is None else self.entries.unconfirmed(found, attr)
+        return None if found.newest is None else self.entries.unconfirmed(found, found.newest)
 
     async def removed_directory(self, node: int) -> Entry | None:
         """Return a directory that another machine has removed, and not replaced."""

@@ -186,8 +186,7 @@ class Cache:
         The age of the change depends on two clocks, so the first one's own ctime counts too.
         """
         first = directories[0]
-        known = first.kept[0] if first.kept is not None else first.last
-        is_unknown = known is not None and known.ctime_ns < ctime_ns
+        is_unknown = first.newest is not None and first.newest.ctime_ns < ctime_ns
         if is_unknown and now_ns - first.given_ns < self._valid_ns:
             return True
         return any(age_ns < now_ns - one.read_ns < self._valid_ns for one in directories[1:])

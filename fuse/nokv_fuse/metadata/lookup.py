@@ -323,7 +323,8 @@ class Lookups:
         await self._check_moves(who.pid, node)
         listing = Listing(self._requests, node)
         asked, commands = self._cache.ask(node, time.monotonic_ns()), self._requests.commands
-        names = [] if self._is_retry(who.pid) else self._names(node)
+        names = [] if self.is_retrying(who.pid) else self._names(node)
+        self.call_ended(who.pid)
         if not names:
             return listing, not who.uid
         is_allowed = True
@@ -430,11 +431,6 @@ class Lookups:
     def is_retrying(self, thread: int) -> bool:
         """Return whether a thread repeats a call that got the error of `stale`."""
         return time.monotonic() < self._retries.get(thread, 0.0)
-
-    def _is_retry(self, thread: int) -> bool:
-        """Return whether a thread repeats a call that got ESTALE, and forget it."""
-        self._repeats.pop(thread, None)
-        return time.monotonic() < self._retries.pop(thread, 0.0)
 
 
 def leases_names(requests: Requests, cache: Cache) -> bool:

@@ -111,7 +111,7 @@ class Node(Struct, eq=False, gc=False):
     """The attributes of a directory or an open file, and until when the kernel may use them
     (monotonic). Those of a file may be newer by now: see `File.contents`."""
     last: Attr | None = None
-    """The newest attributes of a directory, however old they are."""
+    """The attributes of a directory that the cluster sent last, however old they are."""
     ctimes: Ctimes = None
     """Those of `Contents`, while the file is not open."""
     holes: Holes = (0, 0)
@@ -143,6 +143,11 @@ class Node(Struct, eq=False, gc=False):
     def names(self) -> dict[Name, int]:
         """All names that the kernel may know, with the time when it was last given each."""
         return {**(self.links or {}), **({self.name: self.named_ns} if self.name else {})}
+
+    @property
+    def newest(self) -> Attr | None:
+        """The last known attributes of a directory, with the changes of this mount."""
+        return self.kept[0] if self.kept is not None else self.last
 
     def bind(self, name: Name, now_ns: int) -> None:
         """Note that the kernel is given a name."""
