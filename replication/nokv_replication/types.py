@@ -150,7 +150,10 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How long an image, and the part that a receiver has, is kept after the connection was lost.
     """
     comparing_format: int = 0
-    """Peers with a lower machine format report no digest, and exit if they are told to differ."""
+    """The first machine format whose nodes compare digests.
+
+    An older node sends no digest, and exits when the leader reports a difference to it.
+    """
     alerts_only: bool = False
     """If set, no difference between replicas makes clients or images wait."""
     add_advice: str = "run the `nokv member add` line that `nokv init --join` printed"

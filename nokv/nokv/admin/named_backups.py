@@ -85,7 +85,7 @@ async def _describe(store: ObjectStore, source: str, choices: Choices) -> Head |
 async def _describe_for(
     survivor: Survivor, store: ObjectStore, source: str, choices: Choices
 ) -> Head | Stream:
-    """Describe a backup. If there is none, return the survivor's stream, which may be off."""
+    """Return the backup to restore. Without one, return the stream of the survivor's cluster."""
     own, volume = survivor.cluster.cluster, survivor.cluster.volume
     await check_volume(store, volume.volume)
     if own in await stated(store, volume.volume):

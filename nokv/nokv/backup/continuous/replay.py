@@ -332,7 +332,7 @@ class Replay:
     def _continue(
         self, reached: Reached, replica: Replica | None, end: Image | Segment | None
     ) -> Reached:
-        """Apply the survivor's entries after those of the stream, or note why there are none."""
+        """Apply the survivor's log entries that the backup lacks, or record why that fails."""
         shard, path = reached.shard, self._path_of(reached.shard)
         if not reached.index:
             shutil.rmtree(path, ignore_errors=True)

@@ -91,7 +91,7 @@ class Integrity:
 
     @property
     def condition(self) -> Condition:
-        """What replication is told about the state."""
+        """The condition of the state that this node reports to Raft."""
         if not self.damage or self._config.alerts_only:
             return Condition.INTACT
         return Condition.DAMAGED | Condition.KEPT if self._record.is_repeated else Condition.DAMAGED
