@@ -154,6 +154,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     k.Unlock: locking.unlock,
     k.CacheLock: locking.cache_lock,
     k.ReturnLock: locking.return_lock,
+    k.ReclaimLocks: locking.reclaim_locks,
     k.CancelLock: locking.cancel_lock,
     s.AddShard: place_on_shard.add_shard,
     s.RemoveShard: place_on_shard.remove_shard,

@@ -33,6 +33,7 @@ from nokv.types.diffs import Diff, DiffReply, DiffRow, History, HistoryReply
 from nokv.types.limits import (
     CHUNK_BYTES,
     FILE_BYTES_MAX,
+    GENERATIONS_MAX,
     MAPS_MAX,
     PAGE_MAX,
     RANGES_PAGE_MAX,
@@ -169,6 +170,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return HistoryReply(
                 tuple(generations(state, cluster_ns, caller, file)), more=False, after=b""
             )
+        case r.GetGenerations():
+            return _generations(state, caller, read)
         case r.BodyMaps():
             return _body_maps(state, version, cluster_ns, caller, read)
     return _at_address(state, cluster_ns, caller, read)
@@ -408,6 +411,20 @@ def _body_map(state: State, resolver: Resolver, read: r.BodyMap) -> r.BodyMapRep
         raise BodyGone(message)
     chunks = stored_chunks(state, content, read.offset, end if read.body else min(end, inode.size))
     return r.BodyMapReply(resolver.forest.attr(inode), chunks, 0)
+
+
+def _generations(state: State, caller: Caller, read: r.GetGenerations) -> r.GenerationsReply:
+    if not 1 <= len(read.files) <= GENERATIONS_MAX:
+        message = "no files, or too many"
+        raise InvalidArgument(message)
+    generations = []
+    for at in read.files:
+        try:
+            access.check_at(at)
+            generations.append(Resolver(state.forest, caller).resolve(at).generation)
+        except NokvError:
+            generations.append(0)
+    return r.GenerationsReply(tuple(generations))
 
 
 def _body_maps(

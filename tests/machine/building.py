@@ -35,7 +35,15 @@ from nokv.types.damage import DAMAGED_MAX, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import DAMAGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
-from nokv.types.locks import CacheLock, CancelLock, HeldRange, ReturnLock, SetLock, Unlock
+from nokv.types.locks import (
+    CacheLock,
+    CancelLock,
+    HeldRange,
+    ReclaimLocks,
+    ReturnLock,
+    SetLock,
+    Unlock,
+)
 from nokv.types.mount_caches import SetMountCaches
 from nokv.types.shards import (
     AddShard,
@@ -64,6 +72,7 @@ from nokv.types.views import (
     WorkspaceCreate,
 )
 from nokv_model.core import acls
+from nokv_model.core.locks import Table
 
 UMASKS = (0, 0, 0o022, 0o077)
 NOBODY = 2**32 - 1
@@ -206,6 +215,33 @@ def return_lock(d: Drawing, s: int) -> ReturnLock | Unlock:
         for _ in range(d.number(0, 2))
     )
     return ReturnLock(view, inode, d.often((0,), (1, -1)), held)
+
+
+def reclaim_locks(d: Drawing, s: int) -> ReclaimLocks | Unlock:
+    """Mostly some of the ranges that a session has, or has lost."""
+    state = d._model.state
+    if state.format < ReclaimLocks.SINCE:
+        return unlock(d, s)
+    lost = {key: one.tables for key, one in state.lost_locks.items()}
+    kept = {
+        (owner[0], place[:2]): [state.locks.get((*place[:2], kind), Table()) for kind in (0, 1)]
+        for place, table in state.locks.items()
+        for owner in table.owners()
+    }
+    choices = lost if lost and not d.chance(4) else kept
+    if not choices:
+        return ReclaimLocks(d.at(s), d.one((0, s, 2**64)))
+    (session, key), tables = d.one(list(choices.items()))
+    records, flocks = (
+        tuple(
+            HeldRange(owner[1], write != d.chance(8), start, (end < 2**63) * (end - start))
+            for owner in table.owners()
+            for start, end, write, _ in table.runs(owner)
+            if (owner[0] == session) != d.chance(8)
+        )
+        for table in tables
+    )
+    return ReclaimLocks(At(*key), session, records, flocks, d.chance(3))
 
 
 def cancel_lock(d: Drawing, _s: int) -> CancelLock:

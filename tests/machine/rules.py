@@ -356,6 +356,7 @@ class NamespaceMachine:
     unlock = _command(building.unlock)
     cache_lock = _command(building.cache_lock)
     return_lock = _command(building.return_lock)
+    reclaim_locks = _command(building.reclaim_locks)
     cancel_lock = _command(building.cancel_lock)
     publish_create = _command(building.publish_create)
     publish_replace = _command(building.publish_replace)
@@ -475,6 +476,7 @@ class NamespaceMachine:
         self.ask(draw, "body_map", request)
         files = tuple(draw.at(kind=regular) for _ in range(draw.often((1, 3), (0,))))
         self.ask(draw, "body_map", r.BodyMaps(files, foreign=draw.foreign()))
+        self.ask(draw, "body_map", r.GetGenerations(files))
 
     @rule
     def find_foreign(self, draw: Drawing) -> None:

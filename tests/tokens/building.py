@@ -407,6 +407,13 @@ def _return_lock(d: Draw) -> locks.ReturnLock:
     return locks.ReturnLock(node.view, node.inode, 1, (locks.HeldRange(2, d.chance(4)),))
 
 
+def _reclaim_locks(d: Draw) -> locks.ReclaimLocks:
+    node = d.node(is_file)
+    if not d.is_hostile:
+        d.do(locks.SetLock(node.handle, 0, 1, write=False))
+    return locks.ReclaimLocks(node.handle, d.some_session(), (locks.HeldRange(1, write=False),))
+
+
 def _cancel_lock(d: Draw) -> locks.CancelLock:
     wait = _lock_wait(d)
     return locks.CancelLock(wait.view, wait.inode, 0, wait.ticket)
@@ -626,6 +633,7 @@ ALLOWED: dict[type, Builder] = {
     locks.CancelLock: _cancel_lock,
     locks.CacheLock: lambda d: locks.CacheLock(d.address(is_file, is_source=True), 1, d.chance(2)),
     locks.ReturnLock: _return_lock,
+    locks.ReclaimLocks: _reclaim_locks,
     delegations.Delegate: lambda d: delegations.Delegate(*d.node(is_directory)[:2], 77),
     c.DelegateWrites: lambda d: c.DelegateWrites(d.address(is_view), 8, d.chance(2)),
     c.Replay: _replay,
@@ -643,6 +651,7 @@ ALLOWED: dict[type, Builder] = {
     r.ScanDir: _at_version(r.ScanDir, is_directory),
     r.BodyMap: _body_map,
     r.BodyMaps: _body_maps,
+    r.GetGenerations: lambda d: r.GetGenerations((d.address(is_file), d.address(is_file))),
     r.GetXattr: _at_version(r.GetXattr, is_file, b"user.a"),
     r.ListXattr: _at_version(r.ListXattr, anything),
     r.StatFs: lambda _: r.StatFs(),

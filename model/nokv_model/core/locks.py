@@ -11,8 +11,18 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from nokv.errors import InvalidArgument
-from nokv.types.limits import CACHED_RANGES_MAX, LOCK_OFFSET_END
-from nokv.types.locks import CacheLock, CancelLock, LockKind, ReturnLock, SetLock, TestLock, Unlock
+from nokv.types.limits import CACHED_RANGES_MAX, LOCK_OFFSET_END, LOCK_RANGES_MAX
+from nokv.types.locks import (
+    CacheLock,
+    CancelLock,
+    HeldRange,
+    LockKind,
+    ReclaimLocks,
+    ReturnLock,
+    SetLock,
+    TestLock,
+    Unlock,
+)
 from nokv.types.values import At
 from nokv_model.core.access import check_at
 
@@ -41,22 +51,29 @@ def check_lock(op: object) -> None:
     elif isinstance(op, CacheLock):
         check_lock(SetLock(op.at, LockKind.RECORD, op.owner, op.write))
     elif isinstance(op, ReturnLock):
-        earlier: list[Request] = []
-        for one in locks_under(op):
-            check_range(one)
-            request = request_of(one, 0, 0)
-            is_full = len(earlier) == CACHED_RANGES_MAX
-            if is_full or any(Table([other]).holders(request) for other in earlier):
-                message = "too many ranges, or conflicting ones"
-                raise InvalidArgument(message)
-            earlier.append(request)
+        _check_together(locks_of(op.held, LockKind.RECORD), CACHED_RANGES_MAX)
+    elif isinstance(op, ReclaimLocks):
+        check_at(op.at)
+        _check_together(locks_of(op.records, LockKind.RECORD), LOCK_RANGES_MAX)
+        _check_together(locks_of(op.flocks, LockKind.FLOCK), LOCK_RANGES_MAX)
 
 
-def locks_under(op: ReturnLock) -> list[SetLock]:
-    """Return the commands that would set the locks under a cached one."""
+def _check_together(locks: list[SetLock], limit: int) -> None:
+    earlier: list[Request] = []
+    for one in locks:
+        check_range(one)
+        request = request_of(one, 0, 0)
+        if len(earlier) == limit or any(Table([other]).holders(request) for other in earlier):
+            message = "too many ranges, or conflicting ones"
+            raise InvalidArgument(message)
+        earlier.append(request)
+
+
+def locks_of(held: tuple[HeldRange, ...], kind: int) -> list[SetLock]:
+    """Return the commands that would set the locks of programs."""
     return [
-        SetLock(At(), LockKind.RECORD, one.owner, one.write, one.start, one.length, pid=one.pid)
-        for one in op.held
+        SetLock(At(), kind, one.owner, one.write, one.start, one.length, pid=one.pid)
+        for one in held
     ]
 
 
@@ -212,11 +229,29 @@ class Table:
         return sum(len(self.runs(owner)) for owner in ours) + len(waits)
 
     def end_session(self, session: int) -> None:
-        """Remove everything of a session, and grant the requests that waited for it."""
+        """Remove everything of a session."""
         self.done = [one for one in self.done if one.owner[0] != session]
         self.queue = [one for one in self.queue if one.owner[0] != session]
         self.cached = {one for one in self.cached if one[0] != session}
-        self.grant()
+
+    def has(self, session: int, request: Request) -> bool:
+        """Return whether a session has locked all bytes of a request, for that owner or cached."""
+        owners = [(session, request.owner[1]), *(one for one in self.cached if one[0] == session)]
+        enough = {True} if request.write else {True, False}
+        return all(
+            any(self.mode(owner, byte) in enough for owner in owners)
+            for byte in self.points(request.start, request.end)
+        )
+
+
+@dataclass(frozen=True)
+class Lost:
+    """The lock tables of an inode when a session expired, and what was granted since."""
+
+    tables: tuple[Table, Table]
+    """By kind."""
+    granted: frozenset[bool] = frozenset()
+    """The values of `write` of those grants."""
 
 
 Tables = dict[Place, Table]

@@ -22,7 +22,7 @@ from nokv.types.tokens import Token, TokenLimits
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 from nokv_model.core.body import Content, ObjectName, objects_of
-from nokv_model.core.locks import Tables, copy_of
+from nokv_model.core.locks import Lost, Tables, copy_of
 from nokv_model.core.sessions import Session
 from nokv_model.core.tree import Forest, Inode, Key
 
@@ -273,6 +273,8 @@ class State:
     """Files that have had several names."""
 
     locks: Tables = field(default_factory=dict)
+    lost_locks: dict[tuple[int, Key], Lost] = field(default_factory=dict)
+    """By session and inode."""
 
     trash: dict[tuple[int, int], Discarded] = field(default_factory=dict)
     """(view, id) -> an entry of the view's trash."""
@@ -344,6 +346,7 @@ class State:
             loosened=set(self.loosened),
             linked=set(self.linked),
             locks=copy_of(self.locks),
+            lost_locks=dict(self.lost_locks),
             trash=dict(self.trash),
             shards=dict(self.shards),
             delegations=dict(self.delegations),
@@ -383,7 +386,8 @@ class State:
         held |= {view for view, _ in seen}
         self.views = {n: one for n, one in self.views.items() if not one.dead or n in held}
         self.events, self.appeared, self.objects = [], {}, {}
-        for session in list(self.sessions.values()):
+        may_reclaim = {session for session, _ in self.lost_locks}
+        for session in [one for one in self.sessions.values() if one.number not in may_reclaim]:
             session.consumed = {one for one in session.consumed if one >= session.watermark}
             # The client of an unused session may still repeat the command that opened it.
             if session.died and session.died_cluster_ns < before_ns and session.acked:

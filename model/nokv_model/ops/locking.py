@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nokv.errors import (
     Delegated,
     InvalidArgument,
@@ -14,6 +16,7 @@ from nokv.errors import (
     Stale,
     UnknownSession,
 )
+from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.limits import (
     CACHED_BESIDE_MAX,
     LOCK_OFFSET_END,
@@ -31,6 +34,7 @@ from nokv.types.locks import (
     LockOutcome,
     LockSet,
     LocksWaited,
+    ReclaimLocks,
     ReturnLock,
     SetLock,
     TestLock,
@@ -43,17 +47,19 @@ from nokv_model.core import access
 from nokv_model.core.access import R, Resolver, W
 from nokv_model.core.locks import (
     U64_MAX,
+    Lost,
+    Place,
     Request,
     Table,
     check_range,
     first_conflict,
-    locks_under,
+    locks_of,
     request_of,
     would_deadlock,
 )
 from nokv_model.core.state import State
 from nokv_model.core.step import Step
-from nokv_model.core.tree import Inode
+from nokv_model.core.tree import Inode, Key
 
 
 def _require_lockable(caller: Caller, inode: Inode, kind: int, *, write: bool) -> None:
@@ -64,6 +70,18 @@ def _require_lockable(caller: Caller, inode: Inode, kind: int, *, write: bool) -
         access.require(caller, inode, W if write else R)
     elif not access.allowed(caller, inode, W):
         access.require(caller, inode, R)
+
+
+def _note_grant(step: Step, key: Key, *, write: bool) -> None:
+    lost = step.state.lost_locks
+    for (session, inode), one in lost.items():
+        if inode == key:
+            lost[session, inode] = replace(one, granted=one.granted | {write})
+
+
+def _grant_waiting(step: Step, place: Place) -> None:
+    for request in step.state.locks[place].grant():
+        _note_grant(step, place[:2], write=bool(request.write))
 
 
 # ---------------------------------------------------------------- commands
@@ -87,8 +105,9 @@ def set_lock(step: Step, op: SetLock) -> LockSet:
     if not table.blockers(request):
         before = _ranges(table)
         table.done.append(request)
-        _require_room(table, before)
-        table.grant()
+        _require_room(table, before, len(table.queue))
+        _note_grant(step, inode.key, write=op.write)
+        _grant_waiting(step, place)
         return LockSet(*inode.key, granted=True)
     if not op.wait:
         message = "another owner holds a conflicting lock"
@@ -103,7 +122,7 @@ def set_lock(step: Step, op: SetLock) -> LockSet:
         message = "the owner would wait for itself"
         raise LockDeadlock(message)
     table.queue.append(request)
-    table.grant()
+    _grant_waiting(step, place)
     waiting = request in table.queue
     return LockSet(*inode.key, granted=not waiting, ticket=step.version if waiting else 0)
 
@@ -112,8 +131,8 @@ def _ranges(table: Table) -> int:
     return table.count() - len(table.queue)
 
 
-def _require_room(table: Table, before: int) -> None:
-    ranges, waits = _ranges(table), len(table.queue)
+def _require_room(table: Table, before: int, waits: int) -> None:
+    ranges = _ranges(table)
     if ranges > before and (ranges > LOCK_RANGES_MAX or ranges * waits > LOCK_WORK_MAX):
         message = "too many ranges of one inode"
         raise LockLimit(message)
@@ -126,8 +145,8 @@ def unlock(step: Step, op: Unlock) -> Done:
         before = _ranges(table)
         end = LOCK_OFFSET_END if op.length == TO_THE_END else op.start + op.length
         table.release((step.session_number, op.owner), op.start, end)
-        _require_room(table, before)
-        table.grant()
+        _require_room(table, before, len(table.queue))
+        _grant_waiting(step, (op.view, op.inode, op.kind))
     return Done()
 
 
@@ -137,7 +156,7 @@ def cancel_lock(step: Step, op: CancelLock) -> LockSet:
     for one in table.queue:
         if one.ticket == op.ticket and one.owner[0] == step.session_number:
             table.queue.remove(one)
-            table.grant()
+            _grant_waiting(step, (op.view, op.inode, op.kind))
             return LockSet(op.view, op.inode, granted=False)
     there = _reachable(step.state, step.session_number, op.view, op.inode)
     return LockSet(op.view, op.inode, granted=there)
@@ -165,6 +184,7 @@ def cache_lock(step: Step, op: CacheLock) -> LockSet:
     table.done.append(request)
     table.cached.add(request.owner)
     tables[*inode.key, LockKind.RECORD] = table
+    _note_grant(step, inode.key, write=op.write)
     return LockSet(*inode.key, granted=True)
 
 
@@ -178,8 +198,57 @@ def return_lock(step: Step, op: ReturnLock) -> Done:
             raise InvalidArgument(message)
         table.cached.remove(owner)
         table.release(owner)
-        table.done += [request_of(one, owner[0], step.version) for one in locks_under(op)]
-        table.grant()
+        under = locks_of(op.held, LockKind.RECORD)
+        table.done += [request_of(one, owner[0], step.version) for one in under]
+        _grant_waiting(step, (op.view, op.inode, LockKind.RECORD))
+    return Done()
+
+
+def end_locks(step: Step, session: int) -> None:
+    """End the locks of a session. If the leader expires it, they can be reclaimed."""
+    tables = step.state.locks
+    if step.session is None and step.state.format >= RECLAIM_FORMAT:
+        for key in {place[:2] for place, table in tables.items() if table.count(session)}:
+            records, flocks = (tables.get((*key, kind), Table()).copy() for kind in LockKind)
+            step.state.lost_locks[session, key] = Lost((records, flocks))
+    for place, table in tables.items():
+        table.end_session(session)
+        _grant_waiting(step, place)
+
+
+def reclaim_locks(step: Step, op: ReclaimLocks) -> Done:
+    """Continue the locks of an earlier session, as if it had never ended."""
+    inode, state, session = step.resolver.resolve(op.at), step.state, step.session_number
+    modes = {one.write for one in (*op.records, *op.flocks)}
+    if modes and sum(one.count(session) for one in state.locks.values()) >= LOCKS_PER_SESSION_MAX:
+        message = "the session has too many locks"
+        raise LockLimit(message)
+    old = state.sessions.get(op.session)
+    if old is None or op.session >> 32 != state.owner_epochs[-1]:
+        message = "no such session since the last restore"
+        raise LockHeld(message)
+    lost = state.lost_locks.pop((op.session, inode.key), None)
+    if lost is not None and any(ours or theirs for ours in modes for theirs in lost.granted):
+        message = "a conflicting lock was granted meanwhile"
+        raise LockHeld(message)
+    if (True in modes or op.has_changes) and 0 < old.died < inode.generation:
+        message = "the file was changed meanwhile"
+        raise LockHeld(message)
+    for kind, held in zip(LockKind, (op.records, op.flocks), strict=True):
+        table = state.locks.setdefault((*inode.key, kind), Table())
+        had, before = lost.tables[kind] if lost else table.copy(), _ranges(table)
+        waits = len(table.queue)
+        table.end_session(op.session)
+        requests = [request_of(one, session, step.version) for one in locks_of(held, kind)]
+        has_cached = any(owner[0] == session for owner in table.cached)
+        if any(
+            has_cached or table.holders(one) or not had.has(op.session, one) for one in requests
+        ):
+            message = "the session did not have the lock, or another owner has it"
+            raise LockHeld(message)
+        table.done += requests
+        _require_room(table, before, waits)
+        _grant_waiting(step, (*inode.key, kind))
     return Done()
 
 

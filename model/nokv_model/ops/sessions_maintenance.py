@@ -30,6 +30,7 @@ from nokv_model.core.state import View
 from nokv_model.core.step import Step
 from nokv_model.core.tree import RESERVED, ROOT, Inode
 from nokv_model.ops.backups import end_unfinished
+from nokv_model.ops.locking import end_locks
 from nokv_model.ops.views import is_unchanged, require_pinnable
 
 TOMBSTONE_NS = 24 * 3600 * 1_000_000_000
@@ -104,8 +105,7 @@ def expire_session(step: Step, op: c.ExpireSession) -> Done:
     end_unfinished(step, op.target)
     holds = step.state.moment_holds
     step.state.moment_holds = {key: one for key, one in holds.items() if key[0] != op.target}
-    for table in step.state.locks.values():
-        table.end_session(op.target)
+    end_locks(step, op.target)
     for pin, (owner, _) in list(step.state.pins.items()):
         if owner == op.target:
             del step.state.pins[pin]
@@ -266,6 +266,8 @@ def swept(step: Step, op: c.Swept) -> Done:
     graced_ns = session.died_cluster_ns + max(0, op.grace_ns)
     if old and graced_ns <= op.begun_cluster_ns <= step.cluster_ns:
         del step.state.sessions[op.target]
+        lost = step.state.lost_locks
+        step.state.lost_locks = {key: one for key, one in lost.items() if key[0] != op.target}
     return Done()
 
 

@@ -30,7 +30,7 @@ from nokv.types.formats import (
 )
 from nokv.types.gc import ForgetPins
 from nokv.types.inline import MoveClosed, MoveInline
-from nokv.types.locks import CacheLock, CancelLock, ReturnLock, SetLock, Unlock
+from nokv.types.locks import CacheLock, CancelLock, ReclaimLocks, ReturnLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.moments import (
     ChangeHistory,
@@ -789,6 +789,7 @@ Op = (
     | CancelLock
     | CacheLock
     | ReturnLock
+    | ReclaimLocks
     | AddShard
     | RemoveShard
     | JoinShard
@@ -943,6 +944,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Unlock,
     CancelLock,
     ReturnLock,
+    ReclaimLocks,
     Displace,
     EndTree,
     EndRecalls,

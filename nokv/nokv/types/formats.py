@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25, 30)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 32
+STATE_FORMAT: Final = 33
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -266,6 +266,12 @@ HIDDEN_COMMAND_FORMAT: Final = 30
 
 MAJORITY_FORMAT: Final = 32
 """Builds with this format compare their states, and only a majority convicts one."""
+
+RECLAIM_FORMAT: Final = 33
+"""From this format on, a session can reclaim the locks of an earlier one."""
+
+GENERATIONS_FORMAT: Final = 33
+"""From this format on, the nodes answer `GetGenerations`."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

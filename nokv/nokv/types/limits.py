@@ -56,6 +56,9 @@ FRAME_BYTES_MAX = 8 * 1024 * 1024
 PAGE_MAX = 4096
 """Entries in one page of a listing."""
 
+GENERATIONS_MAX = 256
+"""Files of one `GetGenerations`."""
+
 MAPS_MAX = 64
 """Files whose maps one read returns."""
 

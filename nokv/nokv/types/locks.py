@@ -11,7 +11,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import CACHED_LOCKS_FORMAT, since
+from nokv.types.formats import CACHED_LOCKS_FORMAT, RECLAIM_FORMAT, since
 from nokv.types.values import At, Lenient, Strict
 
 TO_THE_END = 0
@@ -91,7 +91,7 @@ class CacheLock(Strict, frozen=True, tag=205):
 
 
 class HeldRange(Strict, frozen=True):
-    """A record lock that a client has granted under its cached lock."""
+    """A lock that a program of a client holds."""
 
     owner: int
     write: bool
@@ -109,6 +109,22 @@ class ReturnLock(Strict, frozen=True, tag=206):
     inode: int
     owner: int
     held: tuple[HeldRange, ...] = ()
+
+
+class ReclaimLocks(Strict, frozen=True, tag=220):
+    """Continue a file's locks of an earlier session in this one, or fail with LockHeld.
+
+    The other locks and waits that it has on the file end. Result: Done.
+    """
+
+    SINCE: ClassVar[int] = RECLAIM_FORMAT
+
+    at: At
+    session: int
+    records: tuple[HeldRange, ...] = ()
+    flocks: tuple[HeldRange, ...] = ()
+    has_changes: bool = False
+    """The client has unstored changes, so the file must be unchanged even without a write lock."""
 
 
 class LockSet(Lenient, frozen=True, tag=15):

@@ -182,6 +182,13 @@ class BodyMaps(Strict, frozen=True, tag=59):
     """As for BodyMap."""
 
 
+class GetGenerations(Strict, frozen=True, tag=221):
+    """Return the current generations of several files. Reply: GenerationsReply."""
+
+    files: tuple[At, ...]
+    """1 to GENERATIONS_MAX."""
+
+
 class GetXattr(Strict, frozen=True, tag=6):
     """getxattr(2). Reply: BytesReply."""
 
@@ -293,6 +300,7 @@ Read = (
     | ScanDir
     | BodyMap
     | BodyMaps
+    | GetGenerations
     | GetXattr
     | ListXattr
     | StatFs
@@ -448,6 +456,13 @@ class BodyMapsReply(Lenient, frozen=True, tag=37):
 
     maps: tuple[BodyMapReply | None, ...]
     """None: the file cannot be read. BodyMap returns the reason."""
+
+
+class GenerationsReply(Lenient, frozen=True, tag=221):
+    """The generations, in the order of the request."""
+
+    generations: tuple[int, ...]
+    """0 if the file has never had contents, or if GetAttr fails."""
 
 
 class StatFsReply(Lenient, frozen=True, tag=6):
@@ -676,6 +691,7 @@ ReadValue = (
     | DirPage
     | BodyMapReply
     | BodyMapsReply
+    | GenerationsReply
     | StatFsReply
     | UsageReply
     | EventsReply

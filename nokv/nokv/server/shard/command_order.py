@@ -14,7 +14,7 @@ from typing import Final
 
 from nokv.types.commands import Atomic, Command, Mkdir, Publish, Rename
 from nokv.types.limits import DEPTH_MAX
-from nokv.types.locks import CacheLock, SetLock
+from nokv.types.locks import CacheLock, ReclaimLocks, SetLock
 from nokv.types.values import At
 
 NAMES_MAX: Final = DEPTH_MAX
@@ -98,7 +98,7 @@ def _addresses(op: object) -> Iterator[tuple[At, bytes]]:
     elif isinstance(op, Rename):
         yield op.source, op.source_name
         yield op.target, op.target_name
-    elif not isinstance(op, SetLock | CacheLock):
+    elif not isinstance(op, SetLock | CacheLock | ReclaimLocks):
         for field in "source", "target", "at":
             if isinstance(at := getattr(op, field, None), At):
                 yield at, b""

@@ -10,6 +10,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Counters, Session
 from nokv.state.tree.locks import EMPTY, LockTable, conflict, decode_table, owner_of, settle
+from nokv.state.tree.lost_locks import decode_grants, decode_lost
 from nokv.types.limits import LOCK_OFFSET_END
 from nokv.types.locks import LockKind
 
@@ -36,6 +37,22 @@ def check_locks(source: Source, counters: Counters, sessions: dict[int, Session]
         assert session.locks == counts[number], f"session {number:x}: a wrong count of locks"
         assert not (session.died and counts[number]), f"locks of session {number:x}, which ended"
     assert set(counts) <= set(sessions), "locks of no session"
+    _check_lost(source, sessions)
+
+
+def _check_lost(source: Source, sessions: dict[int, Session]) -> None:
+    counts: Counter[bytes] = Counter()
+    prefix = keys.LOST_LOCKS_PREFIX
+    for key, value in source.scan(Family.META, prefix, keys.after_prefix(prefix)):
+        number, view, ino = keys.lost_locks_parts(key)
+        assert number in sessions, f"lost locks of session {number:x}, which does not exist"
+        assert sessions[number].died, f"lost locks of session {number:x}, which lives"
+        assert any(decode_lost(value)), f"session {number:x} has lost no lock of {view}:{ino}"
+        counts[keys.later_grants(view, ino)] += 1
+    prefix = keys.LATER_GRANTS_PREFIX
+    rows = source.scan(Family.META, prefix, keys.after_prefix(prefix))
+    counted = {key: decode_grants(value).sessions for key, value in rows}
+    assert counted == dict(counts), "the counts of sessions with lost locks"
 
 
 def _check_table(place: tuple[int, int, int], table: LockTable) -> None:

@@ -9,18 +9,18 @@ from typing import Any
 from nokv.errors import InvalidArgument
 from nokv.state.context import Context
 from nokv.state.ops.session import need_session
-from nokv.state.ops.set_lock import check_set, is_possible, need_lockable
+from nokv.state.ops.set_lock import check_set, is_possible, need_lockable, request_of
 from nokv.state.tree.lock_tables import load_table, save_table
 from nokv.state.tree.locks import (
     Hold,
     LockTable,
-    Wait,
     conflict,
     ordered,
     owner_of,
     settle,
     with_range,
 )
+from nokv.state.tree.lost_locks import note_grant
 from nokv.state.tree.resolve import resolve
 from nokv.types.limits import CACHED_BESIDE_MAX, CACHED_RANGES_MAX, LOCK_OFFSET_END
 from nokv.types.locks import CacheLock, LockKind, LockSet, ReturnLock, SetLock
@@ -40,17 +40,10 @@ def _check_return(op: ReturnLock) -> None:
         raise InvalidArgument(message)
     for one in op.held:
         check_set(SetLock(At(), _RECORD, one.owner, one.write, one.start, one.length, pid=one.pid))
-    if any(conflict(*pair) for pair in combinations(_requests(op, 0), 2)):
+    requests = [request_of(one, 0) for one in op.held]
+    if any(conflict(*pair) for pair in combinations(requests, 2)):
         message = "two ranges under a cached lock conflict"
         raise InvalidArgument(message)
-
-
-def _requests(op: ReturnLock, session: int) -> list[Wait]:
-    found = []
-    for one in op.held:
-        end = one.start + one.length if one.length else LOCK_OFFSET_END
-        found.append(Wait(0, one.start, end, session, one.owner, one.write, one.pid))
-    return found
 
 
 def cache_lock(ctx: Context, op: CacheLock) -> LockSet:
@@ -72,6 +65,7 @@ def cache_lock(ctx: Context, op: CacheLock) -> LockSet:
         one.session == hold.session or conflict(one, hold) for one in kept
     )
     if is_free:
+        note_grant(ctx, found.view, found.ino, write=op.write)
         save_table(ctx, place, before, settle(LockTable(ordered([*kept, hold]))))
     return LockSet(found.view, found.ino, granted=is_free)
 
@@ -90,8 +84,8 @@ def return_lock(ctx: Context, op: ReturnLock) -> Done:
         message = "a write lock under a shared cached lock"
         raise InvalidArgument(message)
     holds = tuple(one for one in before.holds if one is not cached)
-    for request in _requests(op, ctx.session_id):
-        holds = with_range(holds, request)
+    for one in op.held:
+        holds = with_range(holds, request_of(one, ctx.session_id))
     save_table(ctx, place, before, settle(LockTable(holds, before.waits)))
     return Done()
 

@@ -16,6 +16,7 @@ from nokv.state.ops.session import load_session
 from nokv.state.store import flag_index, keys, session_index
 from nokv.state.store.families import Family
 from nokv.state.store.records import Inode, View
+from nokv.state.tree.lost_locks import delete_all_lost
 from nokv.state.tree.reserved import MODE, NAME
 from nokv.types.commands import (
     Checkpoint,
@@ -119,6 +120,7 @@ def swept(ctx: Context, op: Swept) -> Done:
         return Done()
     ctx.txn.delete_row(Family.SESSION, keys.session(op.target))
     ctx.txn.delete_row(Family.SESSION, keys.nonce(session.nonce))
+    delete_all_lost(ctx, op.target)
     ctx.counters.sessions -= 1
     ctx.add_job(JOB_TRIM, ROOT_VIEW, op.target)
     return Done()

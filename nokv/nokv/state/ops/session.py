@@ -38,6 +38,7 @@ from nokv.types.commands import (
     SessionMarks,
     UnpinView,
 )
+from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.limits import (
     LEASES_MAX,
     PINS_MAX,
@@ -146,7 +147,7 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     abandon_of(ctx, op.target)
     # First this, or a waiting client would take the end of its wait for the removal of the file.
     ctx.effects.append(SessionDead(op.target))
-    end_session_locks(ctx, op.target)
+    end_session_locks(ctx, op.target, may_reclaim=not own and ctx.counters.format >= RECLAIM_FORMAT)
     ended = msgspec.structs.replace(
         session,
         died=ctx.version,

@@ -44,6 +44,7 @@ from nokv.state.tree.locks import (
     with_range,
     without_range,
 )
+from nokv.state.tree.lost_locks import note_grant
 from nokv.state.tree.permissions import R, W, may, need
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.token_cover import cover_of
@@ -57,6 +58,7 @@ from nokv.types.limits import (
 from nokv.types.locks import (
     TO_THE_END,
     CancelLock,
+    HeldRange,
     LockConflict,
     LockKind,
     LockOutcome,
@@ -111,8 +113,13 @@ def check_cancel(op: CancelLock) -> None:
         raise InvalidArgument(message)
 
 
-def _end(op: SetLock | Unlock | TestLock) -> int:
+def _end(op: SetLock | Unlock | TestLock | HeldRange) -> int:
     return LOCK_OFFSET_END if op.length == TO_THE_END else op.start + op.length
+
+
+def request_of(held: HeldRange, session_id: int) -> Wait:
+    """Return the request that sets a program's lock in a session."""
+    return Wait(0, held.start, _end(held), session_id, held.owner, held.write, held.pid)
 
 
 def is_possible(view: int, ino: int) -> bool:
@@ -155,7 +162,8 @@ def set_lock(ctx: Context, op: SetLock) -> LockSet:
         need_returned([(found.view, found.ino, one.session) for one in met], polls=op.polls)
     if is_free(before, request):
         holds = with_range(before.holds, request)
-        _need_room(len(holds), before)
+        need_room(len(holds), before)
+        note_grant(ctx, found.view, found.ino, write=op.write)
         save_table(ctx, place, before, settle(LockTable(holds, before.waits)))
         return LockSet(found.view, found.ino, granted=True)
     if not op.wait:
@@ -187,7 +195,7 @@ def _queued(ctx: Context, before: LockTable, request: Wait, kind: int) -> Settle
     return Settled(after, ()) if holds == before.holds else settle(after)
 
 
-def _need_room(holds: int, before: LockTable) -> None:
+def need_room(holds: int, before: LockTable) -> None:
     """Raise LockLimit if the number of ranges grows beyond the limit of an inode."""
     if holds <= len(before.holds):
         return
@@ -211,7 +219,7 @@ def unlock(ctx: Context, op: Unlock) -> Done:
     place = (op.view, op.inode, op.kind)
     before = load_table(ctx.txn, *place)
     holds = without_range(before.holds, (ctx.session_id, op.owner), op.start, _end(op))
-    _need_room(len(holds), before)
+    need_room(len(holds), before)
     save_table(ctx, place, before, settle(LockTable(holds, before.waits)))
     return Done()
 

@@ -88,7 +88,7 @@ from nokv.types.copies import GetQuota
 from nokv.types.damage import ListDamaged
 from nokv.types.delegations import GetDelegation
 from nokv.types.inline import ListInline
-from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
+from nokv.types.limits import GENERATIONS_MAX, MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
 from nokv.types.reads import (
     Access,
     AttrReply,
@@ -99,7 +99,9 @@ from nokv.types.reads import (
     BytesReply,
     DirEntry,
     DirPage,
+    GenerationsReply,
     GetAttr,
+    GetGenerations,
     GetUsage,
     GetVolume,
     GetXattr,
@@ -393,6 +395,20 @@ def _body_maps(txn: Txn, caller: Caller, request: BodyMaps) -> BodyMapsReply:
     return BodyMapsReply(tuple(maps))
 
 
+def _get_generations(txn: Txn, caller: Caller, request: GetGenerations) -> GenerationsReply:
+    if not 1 <= len(request.files) <= GENERATIONS_MAX:
+        message = f"{len(request.files)} files; 1 to {GENERATIONS_MAX} are possible"
+        raise InvalidArgument(message)
+    generations = []
+    for at in request.files:
+        try:
+            check_at(at)
+            generations.append(resolve(txn.present, caller, READER, at).inode.generation)
+        except NokvError:
+            generations.append(0)
+    return GenerationsReply(tuple(generations))
+
+
 def _get_volume(txn: Txn, _caller: Caller, _request: GetVolume) -> VolumeReply:
     row = txn.present.get(Family.META, keys.VOLUME)
     if row is None:
@@ -437,6 +453,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     ReadEventsBelow: events.read_events,
     GetVolume: _get_volume,
     BodyMaps: _body_maps,
+    GetGenerations: _get_generations,
     GetDelegation: get_delegation,
     GetWriteBack: get_write_back,
     GetWork: get_work,

@@ -171,6 +171,7 @@ NEEDS: dict[type, Need] = {
     locks.CancelLock: own,
     locks.CacheLock: _cache_lock,
     locks.ReturnLock: own,
+    locks.ReclaimLocks: read,  # its handler needs a session of the same token that had the locks
     Delegate: read,
     c.DelegateWrites: _write_root,
     c.Replay: _write_root,
@@ -209,6 +210,7 @@ NEEDS: dict[type, Need] = {
     r.ScanDir: read,
     r.BodyMap: lambda guard, request: guard.session_if_any(request.session),
     r.BodyMaps: read,
+    r.GetGenerations: read,
     r.GetXattr: read,
     r.ListXattr: read,
     r.GetUsage: read,
@@ -272,6 +274,7 @@ _HANDLES: dict[type, Callable[[Any], tuple[At, ...]]] = {
     c.ClearRange: lambda op: (op.target,),
     copies.CopyRange: lambda op: (op.source, op.target),
     locks.SetLock: lambda op: (op.at,),
+    locks.ReclaimLocks: lambda op: (op.at,),
     locks.TestLock: lambda request: (request.at,),
     r.BodyMap: lambda request: (request.at,),
 }

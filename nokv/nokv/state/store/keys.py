@@ -84,6 +84,8 @@ MOMENT_HOLD_PREFIX = b"moment-hold/"
 GRAVE_PREFIX = b"grave/"
 BURIED_PREFIX = b"buried/"
 GRANTED_PREFIX = b"granted/"
+LOST_LOCKS_PREFIX = b"lost-locks/"
+LATER_GRANTS_PREFIX = b"later-grants/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -225,6 +227,27 @@ def lock_waits(session_id: int, owner: int) -> bytes:
 def lock_wait(session_id: int, owner: int, ticket: int) -> bytes:
     """Return the LOCK key of a waiting request. Its value is the key of the table."""
     return lock_waits(session_id, owner) + pack(ticket)
+
+
+def lost_locks_of(session_id: int) -> bytes:
+    """Return the prefix of the META keys of all locks that a session has lost."""
+    return LOST_LOCKS_PREFIX + pack(session_id)
+
+
+def lost_locks(session_id: int, view: int, ino: int) -> bytes:
+    """Return the META key of the locks of an inode that a session has lost."""
+    return lost_locks_of(session_id) + pack2(view, ino)
+
+
+def lost_locks_parts(key: bytes) -> tuple[int, int, int]:
+    """Return (session, view, inode) of a key of `lost_locks`."""
+    view, ino = U64X2.unpack(key[-16:])
+    return int.from_bytes(key[-24:-16], "big"), view, ino
+
+
+def later_grants(view: int, ino: int) -> bytes:
+    """Return the META key of the last grants on an inode with lost locks."""
+    return LATER_GRANTS_PREFIX + pack2(view, ino)
 
 
 def job(number: int) -> bytes:

@@ -25,7 +25,9 @@ from nokv.state.tree.locks import (
     owner_of,
     settle,
     waits_for,
+    without_session,
 )
+from nokv.state.tree.lost_locks import add_lost, note_grant
 from nokv.types.locks import LockKind
 
 DEADLOCK_WAITS_MAX = 1024
@@ -74,6 +76,8 @@ def save_table(
     for session, more in sorted(sessions.items()):
         if more:
             _count(ctx, session, more)
+    if settled.granted:
+        note_grant(ctx, *place[:2], write=any(wait.write for wait in settled.granted))
     queued = {wait.ticket for wait in after.waits}
     granted = {wait.ticket for wait in settled.granted}
     for wait in before.waits:
@@ -186,17 +190,26 @@ def end_view_locks(ctx: Context, view: int, limit: int) -> int:
     return len(found)
 
 
-def end_session_locks(ctx: Context, session_id: int) -> None:
+def end_session_locks(ctx: Context, session_id: int, *, may_reclaim: bool) -> None:
     """Release all locks and cancel all waits of a session, and grant what waited for them."""
     if not ctx.counters.locks:
         return
     prefix = keys.locks_of(session_id)
     rows = ctx.txn.scan(_LOCK, prefix, keys.after_prefix(prefix))
     owner_bytes = len(prefix) + 8
-    for place in sorted({keys.lock_parts(key[owner_bytes:]) for key, _ in rows}):
+    places = sorted({keys.lock_parts(key[owner_bytes:]) for key, _ in rows})
+    if may_reclaim:
+        for view, ino in dict.fromkeys(place[:2] for place in places):
+            _remember(ctx, session_id, view, ino)
+    for place in places:
         before = load_table(ctx.txn, *place)
-        left = LockTable(
-            tuple(hold for hold in before.holds if hold.session != session_id),
-            tuple(wait for wait in before.waits if wait.session != session_id),
-        )
-        save_table(ctx, place, before, settle(left))
+        save_table(ctx, place, before, settle(without_session(before, session_id)))
+
+
+def _remember(ctx: Context, session_id: int, view: int, ino: int) -> None:
+    tables = (load_table(ctx.txn, view, ino, kind) for kind in _KINDS)
+    records, flocks = (
+        tuple(hold for hold in table.holds if hold.session == session_id) for table in tables
+    )
+    if records or flocks:
+        add_lost(ctx, session_id, view, ino, (records, flocks))

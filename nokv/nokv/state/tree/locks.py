@@ -118,6 +118,14 @@ def without_range(holds: tuple[Hold, ...], owner: Owner, start: int, end: int) -
     return ordered(after)
 
 
+def without_session(table: LockTable, session: int) -> LockTable:
+    """Return a table without the locks and waits of a session. It is not settled."""
+    return LockTable(
+        tuple(hold for hold in table.holds if hold.session != session),
+        tuple(wait for wait in table.waits if wait.session != session),
+    )
+
+
 def _outside(hold: Hold, start: int, end: int) -> list[Hold]:
     """Return the parts of a hold outside [start, end)."""
     parts = ((hold.start, min(hold.end, start)), (max(hold.start, end), hold.end))
