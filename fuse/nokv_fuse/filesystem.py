@@ -156,14 +156,24 @@ class Filesystem(Protocol):
         """Create and open a file without a name (O_TMPFILE)."""
         raise ReadOnly
 
-    async def read(self, handle: int, offset: int, size: int) -> Data:
-        """Return a range of bytes, shorter only at the end of the file."""
+    async def read(self, handle: int, offset: int, size: int, *, direct: bool = False) -> Data:
+        """Return a range of bytes, shorter only at the end of the file.
+
+        `direct`: they bypass the kernel's pages.
+        """
         raise ReadOnly
 
     async def write(
-        self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
+        self,
+        handle: int,
+        offset: int,
+        data: bytes,
+        *,
+        append: bool,
+        clear_set_id: bool,
+        mapped: bool = False,
     ) -> int:
-        """Write bytes and return their number."""
+        """Write bytes and return their number. `mapped`: they are pages of a mapping."""
         raise ReadOnly
 
     async def fallocate(self, handle: int, mode: int, offset: int, length: int) -> None:
@@ -246,7 +256,9 @@ class Filesystem(Protocol):
         """Try `read`."""
         return None
 
-    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
+    def write_at_once(
+        self, handle: int, offset: int, data: Data, *, clear_set_id: bool, mapped: bool = False
+    ) -> bool:
         """Try `write` at a position. The bytes are valid only during the call."""
         return False
 

@@ -276,14 +276,19 @@ def _created(entry: Entry, opened: Opened) -> Answer:
 
 
 async def _read(fs: Filesystem, _: Who, node: int, args: protocol.Read) -> Data:
-    return await fs.read(args.handle or node, args.offset, args.size)
+    return await fs.read(args.handle or node, args.offset, args.size, direct=args.is_direct)
 
 
 async def _write(fs: Filesystem, _: Who, __: int, args: protocol.Write) -> bytes:
     append = bool(args.flags & os.O_APPEND)
     clear = bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
     written = await fs.write(
-        args.handle, args.offset, bytes(args.data[: args.size]), append=append, clear_set_id=clear
+        args.handle,
+        args.offset,
+        bytes(args.data[: args.size]),
+        append=append,
+        clear_set_id=clear,
+        mapped=args.is_mapped,
     )
     if append and args.flags & os.O_DSYNC:  # the kernel syncs only what passes through its pages
         await asyncio.sleep(0)  # see EAGER
@@ -477,7 +482,9 @@ def _write_at_once(fs: Filesystem, _: Who, __: int, args: protocol.Write) -> byt
     if args.flags & os.O_APPEND:
         return None
     data, clear = args.data[: args.size], bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
-    is_done = fs.write_at_once(args.handle, args.offset, data, clear_set_id=clear)
+    is_done = fs.write_at_once(
+        args.handle, args.offset, data, clear_set_id=clear, mapped=args.is_mapped
+    )
     return protocol.encode_number(len(data)) if is_done else None
 
 

@@ -219,7 +219,9 @@ class Binding:
         unique, code = header.unique, 0
         data: Data = b""
         try:
-            data = await self._fs.read(read.handle or header.node, read.offset, read.size)
+            data = await self._fs.read(
+                read.handle or header.node, read.offset, read.size, direct=read.is_direct
+            )
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             if self._reply(unique, b"", _code_of(error)):
                 code = errno_of(error, header)

@@ -11,10 +11,9 @@ import logging
 import socket
 import sys
 
-import uvloop
-
 from nokv.errors import NokvError
 from nokv_fuse.handover.ledger import Ledger
+from nokv_fuse.process import event_loop
 from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.serve import LOG_FORMAT
 from nokv_fuse.process.startup_checks import avoid_imports
@@ -30,7 +29,7 @@ def main() -> int:
     avoid_imports(directory)
     keeper.send("started")
     try:
-        return int(uvloop.run(take_over(keeper, Ledger(files), connection, errors)))
+        return int(event_loop.run(take_over(keeper, Ledger(files), connection, errors)))
     except NokvError as error:
         text = f"{error.message}\nhint: {error.hint}" if error.hint else error.message
     except OSError as error:

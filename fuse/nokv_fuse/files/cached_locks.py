@@ -18,7 +18,7 @@ from nokv.errors import NokvError
 from nokv.types.commands import Op
 from nokv.types.formats import CACHED_LOCKS_FORMAT
 from nokv.types.limits import CACHED_RANGES_MAX
-from nokv.types.locks import CacheLock, HeldRange, LockKind, LockSet, ReturnLock
+from nokv.types.locks import CacheLock, LockKind, LockSet, ReturnLock
 from nokv.types.results import Result
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import File
@@ -123,7 +123,7 @@ class CachedLocks:
         if cached is None:
             return
         held = tuple(
-            HeldRange(one.owner, one.write, one.start, one.length, one.pid)
+            one.held_range
             for one in file.locks.held
             if one.kind == LockKind.RECORD and not file.contents.unnamed
         )

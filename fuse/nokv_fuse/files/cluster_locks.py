@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from nokv.client.inner import Session, after_recall, expect
+from nokv.client.inner import Core, Session, after_recall, expect
 from nokv.errors import LockHeld, SessionExpired, Stale
 from nokv.types.commands import Op
 from nokv.types.formats import CACHED_LOCKS_FORMAT
@@ -37,27 +37,35 @@ from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.cached_locks import CachedLocks
 from nokv_fuse.files.file import File
-from nokv_fuse.files.handles import Handle
+from nokv_fuse.files.handles import GUARD, Handle
+from nokv_fuse.files.lock_reclaims import LockReclaims
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.values import FAILURES, Lock, io_error, os_error
 
 T = TypeVar("T")
-
-GUARD: Final = Lock(LockKind.RECORD, 0, 1 << 62, (1 << 62) + 1)
-"""The lock with which a mount reserves a file for its own programs."""
 
 CLOSING_S: Final = (0.02, 0.06, 0.17)
 """Pauses before flock(2) without waiting tries again, if another machine has the lock. close(2)
 returns there before the kernel sends the RELEASE that ends it."""
 
 
+class _LapsedError(Exception):
+    """The session of a request has lapsed before the program got its lock."""
+
+    def __init__(self, session: Session) -> None:
+        self.session: Final = session
+
+
 class Locking:
     """Sets and releases the locks of a mount. With `caches`, it keeps those of busy files."""
 
-    def __init__(self, requests: Requests, memory: Memory, *, caches: bool) -> None:
+    def __init__(
+        self, requests: Requests, memory: Memory, reclaims: LockReclaims, *, caches: bool
+    ) -> None:
         self.cached: Final = CachedLocks(requests, is_on=caches)
         self._requests = requests
         self._memory = memory
+        self._reclaims = reclaims
         self._waiting: dict[asyncio.Task[Any] | None, asyncio.Future[Any]] = {}
         """The future of each request that waits for a lock."""
 
@@ -65,6 +73,11 @@ class Locking:
         """End a request with EINTR if it waits for a lock."""
         if request in self._waiting:
             self._waiting[request].cancel()
+
+    async def outwait_reclaim(self, file: File) -> None:
+        """Wait until a file can get a new lock. Raises InterruptedError or EIO."""
+        if self._reclaims.affects(file):
+            await self._interruptible(self._reclaims.before_lock(file))
 
     async def lock(
         self, handle: Handle, file: File, lock: Lock, *, wait: bool, alone: bool
@@ -80,17 +93,22 @@ class Locking:
         Raises:
             LockHeld: another owner holds a conflicting lock.
             InterruptedError: `interrupt` was called.
-            OSError: EIO: the session ended.
+            OSError: EIO: the handle has lost its locks, or the cluster is away.
         """
         if not lock.write and file.locks.owns(lock, write=True):
             await file.publish_mapped()  # others may read from now on
 
         async def attempt() -> None:
-            is_alone = file.locks.guarded or (alone and not file.locks.held)
-            if is_alone or file.contents.unnamed:
-                await self._lock_here(handle, file, lock, wait=wait, alone=is_alone)
-            else:
-                await self._lock_after_close(handle, file, lock, wait=wait)
+            while True:
+                await self.outwait_reclaim(file)
+                handle.check_lock()
+                is_alone = file.locks.guarded or (alone and not file.locks.held)
+                try:
+                    if is_alone or file.contents.unnamed:
+                        return await self._lock_here(handle, file, lock, wait=wait, alone=is_alone)
+                    return await self._lock_after_close(handle, file, lock, wait=wait)
+                except _LapsedError as lapse:
+                    await self._interruptible(self._reclaims.release_rest(file, lapse.session))
 
         try:
             await after_recall(attempt, self._pause)
@@ -100,17 +118,19 @@ class Locking:
             await self._lock_here(handle, file, lock, wait=wait, alone=False)
         except FAILURES as error:
             raise io_error(error) from error
-        file.check_locks()
         file.touch()
+        await file.keep_locks()
         if handle.lost_lock or handle not in file.handles:  # its program was killed meanwhile
             await self.unlock(file, lock)
-        file.check_lock(handle)
+        handle.check_lock()
 
     async def bind(self, handle: Handle, file: File) -> None:
         """Treat a write like one under a lock of the current session."""
         file.was_locked = True
         if file.lock_session is None and not file.contents.unnamed:
-            file.lock_session = await self._requests.session(file.at)
+            session = await self._reclaims.session_for_log(file)
+            handle.check_lock()
+            file.lock_session = file.lock_session or session
         file.locks.users.add(handle.number)
         file.touch()
 
@@ -169,7 +189,6 @@ class Locking:
             session = await self.cached.use(file, lock)
             if session is None:
                 return False
-            file.check_locks()
             if file.locks.conflict(lock) is not None:
                 if wait:
                     return False
@@ -179,9 +198,9 @@ class Locking:
             return True
 
     async def _granted(self, handle: Handle, file: File, lock: Lock, session: Session) -> None:
-        file.check_locks()
         if not file.locks.held:
             await file.publish()  # what was written without a lock
+            _need_valid(session)
         file.locks.grant(lock, handle.number)
         file.lock_session = session
 
@@ -197,6 +216,7 @@ class Locking:
                         await self._wait(session, GUARD, answer)
                     await file.publish()
                     await file.renew()
+                    _need_valid(session)
                     file.locks.guarded, file.lock_session = True, session
                 if file.locks.conflict(lock) is None:
                     file.locks.grant(lock, handle.number)
@@ -220,29 +240,47 @@ class Locking:
             answer = expect(result.value, LockSet)
             return _unlock(at, lock) if answer.granted else _cancel(lock, answer)
 
-        for _ in range(2):
-            file.check_locks()
-            session = file.lock_session or await self._requests.session(file.at)
-            result = await core.acquire(session, op, deadline_s, undo)
+        while True:
+            await self.outwait_reclaim(file)
+            session = file.lock_session or await self._session(core, at)
+            async with file.asking:
+                result = await core.acquire(session, op, deadline_s, undo)
             if result is not None:
                 return session, expect(result.value, LockSet)
-        message = "the session ended twice before the lock was set"
-        raise SessionExpired(message)
+
+    async def _session(self, core: Core, at: At) -> Session:
+        """Return the current session. The wait for a new one can be interrupted."""
+        session = core.session_now
+        if session is not None and session.valid:
+            return session
+        return await self._interruptible(self._requests.session(at))
 
     async def _wait(self, session: Session, lock: Lock, answer: LockSet) -> None:
         """Wait until a queued lock is granted."""
         place = LockWait(answer.view, answer.inode, lock.owner, answer.ticket)
         try:
             granted = await self._interruptible(session.lock_waits.wait(place))
+        except SessionExpired:
+            raise _LapsedError(session) from None
         except InterruptedError:
-            core = await self._requests.home(At(answer.view, answer.inode))
-            asked = core.undo(session, _cancel(lock, answer))
-            result = await asked if asked is not None else None
-            if not isinstance(result, Result) or not expect(result.value, LockSet).granted:
+            if not await self._leave_queue(session, lock, answer):
                 raise
         else:
             if not granted:
                 raise Stale
+        _need_valid(session)
+
+    async def _leave_queue(self, session: Session, lock: Lock, answer: LockSet) -> bool:
+        """Cancel a request. Return whether the lock was granted first."""
+        core = await self._requests.home(At(answer.view, answer.inode))
+        asked = core.undo(session, _cancel(lock, answer))
+        try:
+            result = await asked if asked is not None else None
+        except FAILURES:
+            if session.valid:
+                raise
+            return False
+        return isinstance(result, Result) and expect(result.value, LockSet).granted
 
     async def _pause(self, pause_s: float) -> None:
         await self._interruptible(asyncio.sleep(pause_s))
@@ -266,7 +304,7 @@ class Locking:
         Raises:
             OSError: what was written could not be published. The lock is released.
         """
-        file.check_locks()  # a release would hide that they were lost
+        await file.keep_locks()  # a release would hide that they were lost
         locks, error = file.locks, None
         if not locks.owns(lock):
             return
@@ -275,26 +313,31 @@ class Locking:
             error = await (file.publish_mapped() if exclusive else file.publish())
         async with file.locking:
             if session := await self.cached.use(file, lock._replace(write=False)):
-                await session.stream.abandoned_settled()  # as before `Unlock`: see `Core.undo`
+                async with file.asking:
+                    await session.stream.abandoned_settled()  # as before `Unlock`: see `Core.undo`
             elif not locks.guarded:
-                await self._release(file, lock)
+                session = await self._release(file, lock)
             elif locks.is_last(lock):
                 error = await file.publish_mapped()
-                await self._release(file, GUARD)
+                session = await self._release(file, GUARD)
             _released(file, lock)
         self._memory.progressed()
+        if session is not None and not session.valid:
+            with suppress(OSError):  # then the lock ends with its session
+                await self._reclaims.release_rest(file, session)
         if error is not None:
             raise error
 
-    async def _release(self, file: File, lock: Lock) -> None:
-        """Release a lock in the cluster. If that does not answer, its session ends with it."""
-        session, core = file.lock_session, await self._requests.home(file.at)
-        if session is None or not session.valid:
-            return
-        asked = core.undo(session, _unlock(file.at, lock))
-        if asked is not None:
-            with suppress(*FAILURES):
-                await asyncio.shield(asked)
+    async def _release(self, file: File, lock: Lock) -> Session | None:
+        """Release a lock in the cluster, and return its session, which may have lapsed."""
+        core = await self._requests.home(file.at)
+        await file.keep_locks()
+        session = file.lock_session
+        if session is not None and (asked := core.undo(session, _unlock(file.at, lock))):
+            async with file.asking:
+                with suppress(*FAILURES):
+                    await asyncio.shield(asked)
+        return session
 
     async def test(self, file: File, lock: Lock, *, alone: bool) -> Lock | None:
         """Return a lock that conflicts with another one, or None."""
@@ -323,6 +366,12 @@ class Locking:
         end = found.start + found.length if found.length else LOCK_OFFSET_END
         pid = found.pid if found.session == session.id else 0  # of this machine only
         return Lock(lock.kind, found.owner, found.start, end, found.write, pid)
+
+
+def _need_valid(session: Session) -> None:
+    """Raise unless a grant can be recorded. The reclaim of a lapsed session may not know it."""
+    if not session.valid:
+        raise _LapsedError(session)
 
 
 def _released(file: File, lock: Lock) -> None:

@@ -20,14 +20,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nokv.client.inner import OpenBody
 from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
 from nokv.types.values import Attr
+from nokv_fuse.files.page_copies import PageCopy
 from nokv_fuse.files.ranges import MemoryRanges, Ranges
 from nokv_fuse.values import Changes, Ctimes, Holes, stored_bytes
 
@@ -52,6 +54,19 @@ def with_ctime(attr: Attr, ctimes: Ctimes) -> Attr:
     return replace(attr, ctime_ns=ctimes[1]) if ctimes and attr.ctime_ns == ctimes[0] else attr
 
 
+Base = OpenBody | PageCopy | None
+"""What a page contained before a mapping changed it; None: unknown. See `page_bases.py`."""
+
+
+class MappedPage(NamedTuple):
+    """What a merge must know of a page that the kernel has written back."""
+
+    epoch: int
+    base: Base
+    written: int
+    """A bit for each byte that write(2) has set since the base."""
+
+
 class Unpublished:
     """Changes that are published together."""
 
@@ -66,6 +81,8 @@ class Unpublished:
         """The size is at least this."""
         self.attributes: dict[str, int] = {}
         """Fields of `Attr`."""
+        self.mapped: dict[int, MappedPage] = {}
+        """The pages in `ranges` that come from a mapping, by number."""
         self.clears_set_id = False
         self.changed_ns = 0
         self.is_closed = False
@@ -105,6 +122,15 @@ class Unpublished:
     def cover(self, offset: int, length: int) -> bool:
         """Return whether all these bytes were written, so that older ones do not matter."""
         return not self.append and self.ranges.cover(offset, length)
+
+    def has_pages_before(self, epoch: int) -> bool:
+        """Return whether another machine has changed the file since a mapped page was read."""
+        return any(one.epoch != epoch for one in self.mapped.values())
+
+    def touch(self, offset: int, length: int) -> bool:
+        """Return whether some of these bytes were written or cut."""
+        is_cut = self.cut is not None and self.cut < offset + length
+        return is_cut or bool(self.ranges.spans(offset, length))
 
     def apply(self, out: bytearray, offset: int, size: int) -> None:
         """Change `out`, the bytes from `offset` on of a file of `size` bytes."""
@@ -200,7 +226,7 @@ class Contents:
 
     def write(self, offset: int, data: Data, now_ns: int) -> None:
         """Write bytes at a position."""
-        dirty = self._change(now_ns)
+        dirty = self.change(now_ns)
         dirty.append = False
         dirty.ranges.write(offset, data)
         dirty.end = max(dirty.end, offset + len(data))
@@ -211,7 +237,7 @@ class Contents:
         if self.unnamed:
             self.write(self.size, data, now_ns)
             return
-        dirty = self._change(now_ns)
+        dirty = self.change(now_ns)
         dirty.append = True
         dirty.ranges.write(dirty.ranges.memory_bytes, data)
         dirty.attributes["mtime_ns"] = now_ns
@@ -227,7 +253,7 @@ class Contents:
         If that removes only bytes of the next publish, the cluster gets no cut. It would come
         later, and remove what another machine stores meanwhile.
         """
-        dirty = self._change(now_ns)
+        dirty = self.change(now_ns)
         dirty.append = False
         if size < size_after(self.changes[:-1], self.attr.size):
             dirty.cut = size if dirty.cut is None else min(dirty.cut, size)
@@ -240,7 +266,7 @@ class Contents:
         mode = self.shown().mode
         if without_set_id(mode) == mode:
             return
-        dirty = self._change(now_ns)
+        dirty = self.change(now_ns)
         dirty.clears_set_id = True
         if "mode" in dirty.attributes:
             dirty.attributes["mode"] = without_set_id(mode)
@@ -270,7 +296,7 @@ class Contents:
 
     def set(self, changes: Changes, now_ns: int) -> None:
         """Set attributes other than the size."""
-        attributes = self._change(now_ns).attributes
+        attributes = self.change(now_ns).attributes
         if changes.mode is not None:
             attributes["mode"] = self.attr.mode & ~PERMISSIONS | changes.mode
         elif changes.uid is not None or changes.gid is not None:
@@ -284,7 +310,8 @@ class Contents:
             if time_ns is not None:
                 attributes[name] = now_ns if time_ns == TIME_NOW else time_ns
 
-    def _change(self, now_ns: int) -> Unpublished:
+    def change(self, now_ns: int) -> Unpublished:
+        """Return the changes that take the next one."""
         if self.dirty is None:
             self.dirty = Unpublished(MemoryRanges())
         self.dirty.changed_ns = now_ns
@@ -400,7 +427,7 @@ class Contents:
         self.sending, self.dirty, self.unnamed = None, self.sending, True
         if later is not None:
             self._repeat(later)
-            self._change(later.changed_ns).attributes |= later.attributes
+            self.change(later.changed_ns).attributes |= later.attributes
 
 
 def size_after(changes: Sequence[Unpublished], size: int) -> int:

@@ -8,20 +8,24 @@ to it counts as written under them.
 | free | continue in the next session of the mount | `grant`: locked |
 | locked | belong to the session that holds the locks | `end`: free |
 
-The locked state ends after the last `release`, or with the session. In the second case, the handles
-that locked or wrote the file are of no use any more: their programs still believe that they hold a
-lock, which another machine may have by now.
+The locked state ends after the last `release`, or if the next session cannot reclaim the locks. In
+the second case, the handles that locked or wrote the file are of no use any more: their programs
+still believe that they hold a lock, which another machine may have.
 """
 
 from __future__ import annotations
 
+import errno
 from math import inf
 from typing import Final
 
 from msgspec import Struct
 
-from nokv.types.locks import CACHE_QUIET_S
+from nokv.types.locks import CACHE_QUIET_S, LockKind
 from nokv_fuse.values import Lock
+
+GUARD: Final = Lock(LockKind.RECORD, 0, 1 << 62, (1 << 62) + 1)
+"""The lock with which a mount reserves a file for its own programs."""
 
 OFTEN_S: Final = 1.0
 """A file gets a cached lock at the third record lock within this time."""
@@ -60,6 +64,12 @@ class Handle(Struct, eq=False):
     """Whether the loss of its writes was logged."""
     executes: bool = False
     """Whether execve(2) has opened it."""
+
+    def check_lock(self) -> None:
+        """Raise EIO if it has lost a lock, which another machine may hold."""
+        if self.lost_lock:
+            message = "the session that held the file's locks has ended: open the file again"
+            raise OSError(errno.EIO, message)
 
     def check_write(self) -> None:
         """Raise the error of a failed publish, twice. `check` raises it again.

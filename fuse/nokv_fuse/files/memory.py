@@ -17,6 +17,7 @@ from nokv.objects.cache.prefetched import Prefetched
 from nokv.objects.interface import Data
 from nokv.objects.transfer.hedging import Hedging
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
+from nokv_fuse.files.page_copies import PageCopies
 from nokv_fuse.metadata.directory_cache import DirectoryCache
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
@@ -91,6 +92,8 @@ class Memory:
         """Blocks that no program has asked for yet."""
         self.metadata = DirectoryCache(0)
         """The cached directories. Blocks use the remaining memory."""
+        self.copies: Final = PageCopies()
+        """Bases of mapped pages. They give way to writes, and leave some room for blocks."""
         self._blocks: dict[Block, None] = {}
         self._readers = 0
         self._waiting: list[asyncio.Future[None]] = []
@@ -163,6 +166,9 @@ class Memory:
 
     def _make_room(self, n_bytes: int) -> bool:
         most = self.limit_bytes - self.metadata.n_bytes - self.written_bytes - n_bytes
+        if self.copies.n_bytes:
+            self.copies.shrink(most - self.limit_bytes // READ_SHARE // 2)
+            most -= self.copies.n_bytes
         self._prefetched.shrink(most - self.block_bytes)
         self._drop_blocks(most)
         return self.block_bytes <= most

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -15,6 +15,7 @@ from nokv.client.inner import OpenBody
 from nokv.types.values import Attr
 from nokv_fuse.files.file import File, Shared
 from nokv_fuse.files.handles import Handle
+from nokv_fuse.files.lock_reclaims import LockReclaims
 from nokv_fuse.files.waiting_writes import WaitingWrites
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node
@@ -53,6 +54,10 @@ class OpenFiles:
         self.incomplete: Final[dict[int, OSError]] = {}
         """The files whose close has just failed, or whose changes a crash has lost, and that were
         not opened again."""
+        self.reclaims: Final = LockReclaims(shared, self.files)
+        shared.reclaims = self.reclaims
+        self.on_read_open: Callable[[], None] = lambda: None
+        """Called when a program opens a file for reading."""
         self._touch = shared.nodes.touch
 
     def add(
@@ -78,6 +83,10 @@ class OpenFiles:
         handle.executes = bool(flags & FMODE_EXEC)
         file.handles.add(handle)
         self.handles[handle.number] = handle
+        if reads:
+            self.on_read_open()
+            if writes:
+                file.note_handles()
         self._touch(handle)
         self._touch(file)
         if writes and self.incomplete.pop(node.id, None) is not None:
@@ -106,10 +115,18 @@ class OpenFiles:
             raise lost_in_crash() from None
         return handle, self.files[handle.node]
 
+    async def ready(self, number: int, *, writes: bool = False) -> tuple[Handle, File]:
+        """Do `use` after a reclaim of the file's locks has ended."""
+        await self.get(number)[1].keep_locks()
+        return self.use(number, writes=writes)
+
     def use(self, number: int, *, writes: bool = False) -> tuple[Handle, File]:
-        """Return a handle and its file for a program. Raises EIO if it has lost its locks."""
+        """Return a handle and its file for a program. Raises EIO if it has lost its locks.
+
+        The caller must not answer while the file `has_lapsed`.
+        """
         handle, file = self.get(number)
-        file.check_lock(handle)
+        handle.check_lock()
         self.cache.used(file.node, handle.generation)
         if writes and file.locks.held and number not in file.locks.users:
             file.locks.users.add(number)
@@ -119,6 +136,8 @@ class OpenFiles:
     def remove(self, handle: Handle, file: File) -> None:
         """Take a closed handle from its file, and close the file if it was the last one."""
         file.handles.remove(handle)
+        if handle.reads and handle.writes:
+            file.note_handles()
         self._touch(handle)
         self._touch(file)
         if not file.handles:
@@ -188,6 +207,8 @@ class OpenFiles:
         if node is None:
             yield
             return
+        if (file := self.files.get(node.id)) is not None:
+            await file.keep_locks()  # afterwards, the cluster could not decide about them
         async with self.shared.exchange(node):
             file, node.may_be_removed = self.files.get(node.id), True
             if file is not None and not file.contents.unnamed:

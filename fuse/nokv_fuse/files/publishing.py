@@ -6,7 +6,8 @@ The results show whether another machine has changed the file, and whether a chu
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ from nokv.client.inner import (
 )
 from nokv.errors import (
     FileTooLarge,
+    GenerationMismatch,
     ObjectStoreUnavailable,
     ResultTooLarge,
     SessionExpired,
@@ -37,7 +39,9 @@ from nokv.types.commands import (
     TIME_NOW,
     Atomic,
     ClearRange,
+    GenerationIs,
     InnerOp,
+    Predicate,
     Publish,
     PublishMode,
     SetAttr,
@@ -50,9 +54,14 @@ from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import PERMISSIONS, Contents, Unpublished, pieces
 from nokv_fuse.files.early_uploads import EarlyUploads
 from nokv_fuse.files.inline_files import inline_limit
+from nokv_fuse.files.page_merge import PageMerge
 
 AGAIN_S: Final = 1.0
 """Pause before a failed upload is repeated."""
+
+TURNS_MAX: Final = 16
+TURN_S_MAX: Final = 1.0
+"""After its n-th conflict, a piece pauses for up to n times as long as its last attempt took."""
 
 
 class Piece(NamedTuple):
@@ -65,6 +74,11 @@ class Piece(NamedTuple):
     """The operations. The bytes are still missing in the one that publishes."""
 
     @property
+    def offset(self) -> int:
+        """Offset of the chunk in the file."""
+        return self.chunk * CHUNK_BYTES
+
+    @property
     def length(self) -> int:
         """Number of bytes."""
         return sum(len(data) for _, data in self.ranges)
@@ -73,67 +87,165 @@ class Piece(NamedTuple):
     def end(self) -> int:
         """Offset in the file after the last byte."""
         offset, data = self.ranges[-1] if self.ranges else (0, b"")
-        return self.chunk * CHUNK_BYTES + offset + len(data)
+        return self.offset + offset + len(data)
 
 
-async def publish(
-    core: Core,
-    options: Options,
-    contents: Contents,
-    exchange: asyncio.Lock,
-    session: Session | None = None,
-    *,
-    inline: bool = False,
-    early: EarlyUploads | None = None,
-) -> bool:
-    """Publish the changes that `contents.begin` returned.
+class Source(NamedTuple):
+    """What a publish needs of an open file."""
 
-    Return whether another machine has changed the file since `contents.attr`.
+    contents: Contents
+    exchange: asyncio.Lock
+    """Held from the sending of a command until `contents` knows the result."""
+    session: Callable[[], Awaitable[Session | None]]
+    """Returns the only session that may publish the changes now; None: any."""
+    epoch: int
+    """The current one of `page_bases.py`."""
+    on_changed: Callable[[], None]
+    """Called with the last result, if the file is more than what this mount has shown."""
+
+
+class Publisher:
+    """Publishes the changes that `contents.begin` returned, one piece after the other.
 
     Args:
         core: the client.
-        options: the deadline limits each command, and how long a failing upload is repeated.
-        contents: the file. Its changes are published afterwards.
-        exchange: held from the sending of a command until `contents` knows the result.
-        session: the only session that may publish the changes; None: any.
+        options: the deadline limits each command, and how long a piece is repeated.
+        file: its changes are published afterwards.
         inline: store up to `inline_limit` bytes inline.
         early: uploads of these changes that have begun.
-
-    Raises:
-        SessionExpired: `session` has ended. What it has not published will never be.
-        Stale: the file has no name any more.
-        NokvError: the cluster or the object store refused the changes.
     """
-    assert contents.sending is not None
-    attr = contents.attr
-    is_dated = core.router.format >= CTIME_FORMAT
-    ctime_ns = contents.sending.changed_ns if is_dated else 0
-    todo = plan(At(attr.view, attr.inode), contents.sending, ctime_ns)
-    is_changed = False
-    inline_max = inline_limit(core) if inline else core.volume.inline_max
-    for piece in todo:
-        end_s = asyncio.get_running_loop().time() + options.deadline_s
-        while True:
+
+    def __init__(
+        self,
+        core: Core,
+        options: Options,
+        file: Source,
+        *,
+        inline: bool,
+        early: EarlyUploads | None,
+    ) -> None:
+        contents = file.contents
+        assert contents.sending is not None
+        self._core, self._options, self._file, self._early = core, options, file, early
+        self._attr = attr = contents.attr
+        """The file after the last piece."""
+        self._is_changed = False
+        """Whether another machine has changed the file since `contents.attr`."""
+        self._is_dated = core.router.format >= CTIME_FORMAT
+        self._inline_max = inline_limit(core) if inline else core.volume.inline_max
+        ctime_ns = contents.sending.changed_ns if self._is_dated else 0
+        self._pieces = plan(At(attr.view, attr.inode), contents.sending, ctime_ns)
+        self._merge = PageMerge(core, options, attr, contents.sending, file.epoch)
+        self._conflicts = 0
+        self._end_s = 0.0
+
+    async def run(self) -> None:
+        """Publish all pieces.
+
+        Raises:
+            SessionExpired: the locks are lost. What was not published will never be.
+            Stale: the file has no name any more.
+            OSError: the cluster or the object store refused the changes, or a merge failed.
+        """
+        now_s = asyncio.get_running_loop().time
+        for piece in self._pieces:
+            self._conflicts, self._end_s = 0, now_s() + self._options.deadline_s
+            is_published = False
+            while not is_published:
+                session = await self._file.session()
+                try:
+                    is_published = await self._attempt(piece, session)
+                except SessionExpired:  # nothing was published: repeat it in the next session
+                    if now_s() >= self._end_s:
+                        raise
+                except (UploadFailed, ObjectStoreUnavailable) as error:
+                    if not may_repeat(self._core, error, self._end_s):
+                        raise
+                    await asyncio.sleep(AGAIN_S)
+
+    async def _attempt(self, piece: Piece, session: Session | None) -> bool:
+        """Store and send a piece. Return False if a merge has changed its bytes afterwards."""
+        merge, begun_s = self._merge, asyncio.get_running_loop().time()
+        stored = await self._early.take(piece.chunk) if self._early is not None else None
+        is_mapped = merge.has_pages(piece.offset, piece.ranges)
+        is_due = is_mapped and merge.is_due and not self._conflicts
+        if is_due and await merge.run(piece.offset, piece.ranges):
+            stored = None
+        using = nullcontext(stored[0]) if stored else uploading(self._core, self._options, session)
+        async with using as upload:
+            chunks = (stored[1],) if stored else await _store(upload, piece, self._inline_max)
+            op = _operation(piece, upload.number, chunks)
+            while not await self._commit(piece, op, upload, is_mapped=is_mapped):
+                await self._back_off(begun_s)
+                begun_s = asyncio.get_running_loop().time()
+                if await merge.run(piece.offset, piece.ranges):
+                    return False
+        return True
+
+    async def _commit(
+        self, piece: Piece, op: InnerOp | Atomic, upload: BodyUpload, *, is_mapped: bool
+    ) -> bool:
+        """Send a piece. Return False if its mapped pages need a merge first."""
+        merge, before = self._merge, self._attr
+        unchanged = GenerationIs(At(before.view, before.inode), merge.generation)
+        async with self._file.exchange:
             try:
-                stored = await early.take(piece.chunk) if early is not None else None
-                using = nullcontext(stored[0]) if stored else uploading(core, options, session)
-                async with using as upload:
-                    chunks = (stored[1],) if stored else await _store(upload, piece, inline_max)
-                    op = _operation(piece, upload.number, chunks)
-                    async with exchange:
-                        changed, attr = await _send(core, options, attr, piece, op, upload)
-                        is_changed = is_changed or changed
-                        if piece is todo[-1]:
-                            contents.published(attr, is_changed=is_changed, is_dated=is_dated)
+                is_changed, self._attr = await self._send(
+                    piece, op, upload, (unchanged,) if is_mapped else ()
+                )
+            except GenerationMismatch:
+                merge.is_due = True
+                return False
+            merge.generation = self._attr.generation
+            merge.is_due |= is_changed
+            self._is_changed |= is_changed or bool(merge.changed_pages)
+            if piece is self._pieces[-1]:
+                changed, dated = self._is_changed, self._is_dated
+                self._file.contents.published(self._attr, is_changed=changed, is_dated=dated)
+                if changed:
+                    self._file.on_changed()
+        return True
+
+    async def _back_off(self, begun_s: float) -> None:
+        """Pause after a conflict, so that the writers of a file take turns."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._end_s:
+            message = "other machines kept changing the pages of the mapping"
+            raise OSError(errno.EIO, message)
+        self._conflicts += 1
+        turns = self._core.rng.uniform(0, min(self._conflicts, TURNS_MAX))
+        await asyncio.sleep(turns * min(now_s - begun_s, TURN_S_MAX))
+
+    async def _send(
+        self,
+        piece: Piece,
+        op: InnerOp | Atomic,
+        upload: BodyUpload,
+        predicates: tuple[Predicate, ...],
+    ) -> tuple[bool, Attr]:
+        """Run an operation. If its chunk is too crowded, compact the chunk.
+
+        Return whether another machine has changed the file before, and its attributes now.
+        """
+        core, options, attr = self._core, self._options, self._attr
+        start, end = piece.offset, piece.end
+        if isinstance(op, Publish) and op.publish_mode == PublishMode.APPEND:
+            start, end = attr.size, attr.size + end
+        await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow
+        for _ in range(TRIES):
+            result = await upload.publish(op, predicates)
+            if result.code != ResultTooLarge.code or not await compact_range(
+                core, options, attr, start, end
+            ):
                 break
-            except SessionExpired:  # nothing was published: repeat it in the next session
-                if session is not None or asyncio.get_running_loop().time() >= end_s:
-                    raise
-            except UploadFailed as error:
-                if not may_repeat(core, error, end_s):
-                    raise
-                await asyncio.sleep(AGAIN_S)
-    return is_changed
+        values = _values(checked(result))
+        for value in values:
+            if isinstance(value, Published):
+                compact_later(core, options, value, start, end)
+        first = values[0]
+        # A truncation hides which generation was there before, so it counts as a change.
+        before = first.before if isinstance(first, Published) else _attr(first).generation
+        return before != attr.generation, _attr(values[-1])
 
 
 def may_repeat(core: Core, error: OSError, end_s: float) -> bool:
@@ -229,33 +341,6 @@ def _operation(piece: Piece, upload: int, chunks: tuple[ChunkMap, ...]) -> Inner
         for op in piece.ops
     )
     return ops[0] if len(ops) == 1 else Atomic(ops)
-
-
-async def _send(
-    core: Core, options: Options, attr: Attr, piece: Piece, op: InnerOp | Atomic, upload: BodyUpload
-) -> tuple[bool, Attr]:
-    """Run an operation. If its chunk is too crowded, compact the chunk.
-
-    Return whether the file was not as in `attr` any more, and its attributes now.
-    """
-    start, end = piece.chunk * CHUNK_BYTES, piece.end
-    if isinstance(op, Publish) and op.publish_mode == PublishMode.APPEND:
-        start, end = attr.size, attr.size + end
-    await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow this one
-    for _ in range(TRIES):
-        result = await upload.publish(op)
-        if result.code != ResultTooLarge.code or not await compact_range(
-            core, options, attr, start, end
-        ):
-            break
-    values = _values(checked(result))
-    for value in values:
-        if isinstance(value, Published):
-            compact_later(core, options, value, start, end)
-    first = values[0]
-    # A truncation hides which generation was there before, so it counts as a change.
-    before = first.before if isinstance(first, Published) else _attr(first).generation
-    return before != attr.generation, _attr(values[-1])
 
 
 async def clear(

@@ -45,6 +45,10 @@ class Ranges(Protocol):
         """Return how many bytes are stored from `offset` on."""
         ...
 
+    def spans(self, offset: int, length: int) -> list[tuple[int, int]]:
+        """Return start and end of each range that has some of these bytes."""
+        ...
+
 
 class MemoryRanges:
     """Ranges in memory. Each lies in one block of the file, so an upload needs no copy."""
@@ -63,6 +67,13 @@ class MemoryRanges:
         """Yield each range as (offset, bytes). Do not change the ranges while a view exists."""
         for start, part in zip(self._starts, self._parts, strict=True):
             yield start, memoryview(part)
+
+    def spans(self, offset: int, length: int) -> list[tuple[int, int]]:
+        """Return start and end of each range that has some of these bytes."""
+        starts, parts = self._starts, self._parts
+        near = range(max(0, bisect_right(starts, offset) - 1), bisect_left(starts, offset + length))
+        found = ((starts[at], starts[at] + len(parts[at])) for at in near)
+        return [one for one in found if one[1] > offset]
 
     def write(self, offset: int, data: Data) -> None:
         """Copy bytes over earlier ones."""
@@ -195,3 +206,8 @@ class DiskRanges:
         """Delete the local file."""
         if self._file is not None:
             self._file.close()
+
+    def spans(self, offset: int, length: int) -> list[tuple[int, int]]:
+        """Return start and end of each range that has some of these bytes."""
+        first, last = bisect_right(self._ends, offset), bisect_left(self._starts, offset + length)
+        return list(zip(self._starts[first:last], self._ends[first:last], strict=True))

@@ -168,6 +168,10 @@ class Restorer:
                 handle.lock_owners = rest.lock_owners
             file.handles.add(handle)
             tree.table.handles[handle.number] = handle
+        tree.table.on_read_open()
+        if row.has_old_pages:
+            file.outdate_pages()
+        file.note_handles()
 
     def _restore_rest(self, file: File, row: rows.FileRow) -> None:
         rest, contents = row.rest, file.contents

@@ -116,6 +116,9 @@ FATTR_ATIME_NOW: Final = 1 << 7
 FATTR_MTIME_NOW: Final = 1 << 8
 
 GETATTR_HANDLE: Final = 1
+READ_LOCKOWNER: Final = 2
+"""Only a READ that bypasses the kernel's pages has it."""
+WRITE_CACHE: Final = 1
 WRITE_KILL_SUIDGID: Final = 4
 LOCK_FLOCK: Final = 1
 FS_IOC_GETFLAGS: Final = 0x80086601
@@ -255,6 +258,11 @@ class Read(_Message):
     lock_owner: int
     flags: int
 
+    @property
+    def is_direct(self) -> bool:
+        """Whether the bytes bypass the kernel's pages."""
+        return bool(self.read_flags & READ_LOCKOWNER)
+
 
 class Write(_Message):
     """Arguments of WRITE."""
@@ -267,6 +275,11 @@ class Write(_Message):
     flags: int
     data: bytes | memoryview
     """After `decode`, a view of the message."""
+
+    @property
+    def is_mapped(self) -> bool:
+        """Whether the kernel writes back pages of a mapping."""
+        return bool(self.write_flags & WRITE_CACHE)
 
 
 class Release(_Message):

@@ -118,7 +118,7 @@ class Attributes(Context):
     async def _setattr(self, who: Who, node: Node, changes: Changes, handle: int | None) -> Entry:
         truncates = changes.size is not None
         if handle is not None:
-            self.table.use(handle, writes=truncates)
+            await self.table.ready(handle, writes=truncates)
         else:
             await self._find_moves(node)
             await self._check_path(who, node)
@@ -150,6 +150,8 @@ class Attributes(Context):
         if file is None or file.is_retired or changes.size is not None or changes == UNCHANGED:
             return None
         if not file.contents.can_wait(who.uid, changes) or self.moves.above(file.node):
+            return None
+        if file.has_lapsed:
             return None
         self.tree.need_writable()
         if handle is not None:

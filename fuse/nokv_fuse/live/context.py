@@ -21,6 +21,7 @@ from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.cache_invalidation import CacheInvalidator
 from nokv_fuse.live.kernel_entries import Entries
 from nokv_fuse.live.mount_root import VOLUME, Cover, Top, options_of
+from nokv_fuse.live.open_file_checks import OpenFileChecks
 from nokv_fuse.live.permissions import Permissions
 from nokv_fuse.live.replaced_directories import Replacements
 from nokv_fuse.live.tree import Tree
@@ -102,12 +103,15 @@ class Context:
         self.moves = self.lookups.moves
         self.reservations = Reservations(table)
         self.removals = Removals(table)
-        self.locking = Locking(requests, memory, caches=caches_locks)
+        self.locking = Locking(requests, memory, table.reclaims, caches=caches_locks)
         self.quotas = Quotas(requests, memory)
         self.entries = Entries(nodes, cache, table, tree.snapshot, owner)
         self.permissions = Permissions(requests, nodes, cache, table)
         self.replacements = Replacements(requests, nodes, table, tree, valid_s)
         self.invalidator = CacheInvalidator(table, cache)
+        self.checks = OpenFileChecks(table)
+        if top.snapshot is None:
+            table.on_read_open = self.checks.start
         self.listings: dict[int, Listing] = {}
         """The open directories, by handle."""
         self.listing_numbers = count(1)

@@ -72,6 +72,7 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
     async def close(self) -> None:
         """Publish what is pending, close all files, and return the delegations."""
         self.reservations.close()
+        self.checks.close()
         try:
             await self.table.close()
         finally:

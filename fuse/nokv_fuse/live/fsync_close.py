@@ -14,10 +14,11 @@ class Closing(Context):
 
     async def fsync(self, handle: int) -> None:
         """Publish what was written."""
-        opened, file = self.table.use(handle)
+        opened, file = await self.table.ready(handle)
         file.store_early()
         await file.publish(synced=True)
         opened.check()
+        await file.outwait_merged()
         if opened.reads:
             await file.keep_readable()
         await self.replacements.check(opened, file)
@@ -34,7 +35,7 @@ class Closing(Context):
         await self.locking.unlock(file, Lock(LockKind.RECORD, lock_owner))
         for one in file.handles:
             one.lock_owners.discard(lock_owner)
-        file.check_lock(opened)
+        opened.check_lock()
         if opened.lost is not None and opened.writes:
             self.table.close_failed(opened.node, opened.lost)
         opened.check()

@@ -26,6 +26,7 @@ class FileLocks(Context):
                 raise os_error(errno.ENOLCK)
             return
         opened, file = self.table.use(handle)
+        await self.locking.outwait_reclaim(file)
         if file.node.is_retired:
             message = "the file was replaced while it was open"
             raise Stale(message)
@@ -37,7 +38,7 @@ class FileLocks(Context):
         await self.locking.lock(opened, file, lock, wait=wait, alone=file.node.is_named(b"-shm"))
         if not is_guarded and opened in file.handles:
             await self._revalidate(file)
-            file.check_lock(opened)
+            await file.confirm_lock(opened)
 
     async def _revalidate(self, file: File) -> None:
         """Make the kernel drop what other machines have changed: pages, attributes and names.
@@ -58,7 +59,7 @@ class FileLocks(Context):
         """Release the owner's locks in a range."""
         opened, file = self.table.get(handle)
         await self.locking.unlock(file, lock)
-        file.check_lock(opened)
+        opened.check_lock()
 
     def interrupt(self, request: asyncio.Task[None]) -> None:
         """Fail a request with EINTR if it waits for a lock."""
@@ -68,5 +69,6 @@ class FileLocks(Context):
         """Return a lock that conflicts with another one, or None."""
         if self.tree.snapshot:
             return None
+        await self.locking.outwait_reclaim(self.table.get(handle)[1])
         file = self.table.use(handle)[1]
         return await self.locking.test(file, lock, alone=file.node.is_named(b"-shm"))

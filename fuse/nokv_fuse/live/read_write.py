@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from functools import partial
 from typing import Final
 
 from nokv.client.inner import EAGER_CHUNKS, expect
@@ -37,15 +38,15 @@ FALLOC_FL_ZERO_RANGE: Final = 0x10
 class ReadWrite(StatFs):
     """The operations on the contents of open files."""
 
-    async def read(self, handle: int, offset: int, size: int) -> Data:
+    async def read(self, handle: int, offset: int, size: int, *, direct: bool = False) -> Data:
         """Return a range of bytes, shorter only at the end of the file."""
-        opened, file = self.table.use(handle)
+        opened, file = await self.table.ready(handle)
         await self.table.waiting_writes.outwait(file.node.id, offset, size)
         try:
-            data = await file.read(offset, size)
+            data = await (file.read if direct else file.read_pages)(offset, size)
         except FAILURES as error:
             raise self.requests.read_error(error, file.path) from error
-        file.check_lock(opened)  # another machine may have got the lock, and changed the bytes
+        await file.confirm_lock(opened)  # another machine may have got it, and changed the bytes
         return data
 
     def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
@@ -55,10 +56,18 @@ class ReadWrite(StatFs):
 
     def chunk_at_once(self, handle: int, offset: int) -> tuple[Attr, StoredChunk] | None:
         """Return the published attributes and the map at an offset, if they are in memory."""
-        return self.table.use(handle)[1].chunk_at_once(offset)
+        file = self.table.use(handle)[1]
+        return None if file.has_lapsed else file.chunk_at_once(offset)
 
     async def write(
-        self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
+        self,
+        handle: int,
+        offset: int,
+        data: bytes,
+        *,
+        append: bool,
+        clear_set_id: bool,
+        mapped: bool = False,
     ) -> int:
         """Write bytes and return their number. They are published later.
 
@@ -68,8 +77,9 @@ class ReadWrite(StatFs):
             data: the bytes.
             append: write at the end of the file, also if other machines append to it meanwhile.
             clear_set_id: clear the set-id bits.
+            mapped: the kernel writes back pages of a mapping.
         """
-        opened, file = self.table.use(handle, writes=True)
+        opened, file = await self.table.ready(handle, writes=True)
         opened.check_write()
         if not data:
             return 0
@@ -77,7 +87,9 @@ class ReadWrite(StatFs):
             raise FileTooLarge
         with self.table.waiting_writes.note(file.node.id, offset, 0 if append else len(data)):
             fits = await self._prepare_write(opened, file, len(data), append=append)
-            await file.write(offset, data, by=opened, append=append, clear_set_id=clear_set_id)
+            await file.write(
+                offset, data, by=opened, append=append, clear_set_id=clear_set_id, mapped=mapped
+            )
         if not fits and await file.publish() is not None:
             opened.check()
         return len(data)
@@ -102,7 +114,9 @@ class ReadWrite(StatFs):
             opened.check_write()
         return fits
 
-    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
+    def write_at_once(
+        self, handle: int, offset: int, data: Data, *, clear_set_id: bool, mapped: bool = False
+    ) -> bool:
         """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
         opened, file = self.table.use(handle)
         node, contents, n_bytes = file.node, file.contents, len(data)
@@ -116,7 +130,7 @@ class ReadWrite(StatFs):
             return False
         if not (file.has_room(n_bytes) and self.quotas.accept_at_once(n_bytes, node.name[0])):
             return False
-        file.keep(offset, data, append=False, clear_set_id=clear_set_id)
+        file.keep(offset, data, append=False, clear_set_id=clear_set_id, mapped=mapped)
         return True
 
     async def _check_new_flags(self, file: File, *, append: bool) -> None:
@@ -138,7 +152,7 @@ class ReadWrite(StatFs):
         if mode & ~FALLOC_FL_KEEP_SIZE & ~clears:
             message = f"fallocate with mode {mode}"
             raise NotSupported(message)
-        opened, file = self.table.use(handle, writes=True)
+        opened, file = await self.table.ready(handle, writes=True)
         end = offset + length
         if clears:
             await self._clear(opened, file, offset, end)
@@ -158,10 +172,9 @@ class ReadWrite(StatFs):
         try:
             if length > 0 and not file.contents.unnamed:
                 async with file.exchange:
-                    file.check_lock(opened)
-                    cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
-                file.contents.seen(cleared)
-                file.touch()
+                    clearing = partial(clear, self.requests, file.at, offset, length)
+                    cleared = await file.fenced(opened, clearing)
+                    file.changed_by_command(cleared)
         except Stale:
             file.lose_name()
         if file.contents.unnamed:
@@ -172,7 +185,7 @@ class ReadWrite(StatFs):
 
         Large files and those without a name consist of data, as far as programs learn.
         """
-        file = self.table.use(handle)[1]
+        _, file = await self.table.ready(handle)
         await file.publish()
         size = file.contents.size
         if offset >= size:
@@ -193,8 +206,8 @@ class ReadWrite(StatFs):
         """
         if self.tree.snapshot:
             raise os_error(errno.EOPNOTSUPP)
-        here = self.table.use(source)[1]
-        opened, there = self.table.use(target, writes=True)
+        _, here = await self.table.ready(source)
+        opened, there = await self.table.ready(target, writes=True)
         for file in (here, there):
             await file.must_publish()
             if file.contents.unnamed:
@@ -203,12 +216,11 @@ class ReadWrite(StatFs):
         unchanged = GenerationIs(here.node.at, here.contents.attr.generation)
         try:
             async with there.exchange:
-                there.check_lock(opened)
-                result = await self.requests.do(op, ROOT, there.lock_session, (unchanged,))
+                copying = partial(self.requests.do, op, ROOT, predicates=(unchanged,))
+                result = await there.fenced(opened, copying)
         except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
             raise os_error(errno.EOPNOTSUPP) from None
         copied = expect(result.value, Copied)
         if copied.attr is not None:
-            there.contents.seen(copied.attr)
-            there.touch()
+            there.changed_by_command(copied.attr)
         return copied.copied_bytes

@@ -143,7 +143,7 @@ class Reloader:
     def _settle(self) -> bool:
         """Start to finish requests, publishes and batches. Return whether all have finished."""
         shared, journal = self.mount.live.table.shared, self.mount.journal
-        if not self.binding.suspend():
+        if not self.binding.suspend() or self.mount.live.table.reclaims.is_busy:
             return False
         if (cached := self.mount.live.locking.cached).files:
             cached.end_soon()

@@ -210,8 +210,9 @@ class SnapshotFilesystem(LiveFilesystem):
         found = self._metadata.inode(node)
         return self._files.read_at_once(node, _attr(found), offset, size) if found else None
 
-    async def read(self, handle: int, offset: int, size: int) -> Data:
+    async def read(self, handle: int, offset: int, size: int, *, direct: bool = False) -> Data:
         """Return a range of bytes, shorter only at the end of the file."""
+        del direct
         node = self.nodes.get(handle)
         attr = _attr(await self._metadata.read_inode(SERVICE, node))
         try:

@@ -104,10 +104,10 @@ class HistoryFilesystem(LiveFilesystem):
             raise
         return opened
 
-    async def read(self, handle: int, offset: int, size: int) -> Data:
+    async def read(self, handle: int, offset: int, size: int, *, direct: bool = False) -> Data:
         """Return a range of bytes."""
         self._trees.holds.extend(self.tree.snapshot)
-        return await super().read(handle, offset, size)
+        return await super().read(handle, offset, size, direct=direct)
 
     def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
         """Return what `read` would, or None if that may have to wait."""

@@ -543,9 +543,9 @@ class Journal:
             sealed.storing = sealed.storing or loop.create_task(self._store(sealed))
             try:
                 stored = await sealed.storing
-                stored.session.check()
                 if stored.session is not self._session:
-                    self._need_locks()
+                    await self._need_locks()
+                stored.session.check()
                 done = await stored.send(self.root, self._fencing_number, self._number + 1)
                 attrs = await self._attributes(sealed.batch, done)
                 break
@@ -566,11 +566,12 @@ class Journal:
         if done.is_wanted:
             self._recalled()
 
-    def _need_locks(self) -> None:
-        """Raise if locks have ended with the session, because others may have them by now."""
-        for file in self._table.files.values():
-            file.check_locks()
-        if self._session in self._shared.lost_sessions and self.unsent_steps:
+    async def _need_locks(self) -> None:
+        """Wait for all reclaims. Raise if locks were lost, because others may have had them."""
+        for file in list(self._table.files.values()):
+            await self._table.reclaims.decided(file)
+        lost = self._shared.lost_sessions.get(self._session.shard, 0)
+        if lost >= self._session.id and self.unsent_steps:
             raise OSError(errno.EIO, "the session ended with locks that protected them")
 
     async def _attributes(self, batch: Batch, done: Replayed) -> dict[int, Attr]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from nokv.objects.interface import Data
 from nokv.types.values import ACCESS_LIST
+from nokv_fuse.files.file import File
 from nokv_fuse.live.open_create import ACCESS
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import UNCHANGED, Changes, Entry, Opened, Who, os_error
@@ -66,6 +67,7 @@ class OverlayFiles(OverlayReads):
         node, contents, journal = file.node, file.contents, self.journal
         if node.view != journal.view or contents.unnamed or not data:
             raise NotDelegated
+        _need_locks(file)
         opened.check_write()
         overlay = journal.changeable(len(data))
         inode = self.inode(overlay, node)
@@ -92,6 +94,8 @@ class OverlayFiles(OverlayReads):
     def _truncate(
         self, overlay: Overlay, node: Node, inode: Inode, size: int, *, clear_set_id: bool
     ) -> None:
+        if (opened := self.table.files.get(node.id)) is not None:
+            _need_locks(opened)
         before = inode.attr
         self._written(overlay, inode, size, clear_set_id=clear_set_id)
         file = self.file(node, before, inode.hole_bytes)
@@ -191,3 +195,9 @@ class OverlayFiles(OverlayReads):
             raise NotDelegated
         self.table.remove(self.table.handles.pop(handle), file)
         return True
+
+
+def _need_locks(file: File) -> None:
+    """Raise MustWait while the locks of a file wait for their reclaim."""
+    if file.has_lapsed:
+        raise MustWait(file.keep_locks)

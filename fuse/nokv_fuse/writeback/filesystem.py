@@ -185,13 +185,21 @@ class WriteBackFilesystem(Filesystem):
         await self.journal.drain()
         return await self.live.create_unnamed(who, parent, mode, umask, flags)
 
-    async def read(self, handle: int, offset: int, size: int) -> Data:
+    async def read(self, handle: int, offset: int, size: int, *, direct: bool = False) -> Data:
         self._check_loss(handle)
-        return await self.live.read(handle, offset, size)
+        return await self.live.read(handle, offset, size, direct=direct)
 
     async def write(
-        self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
+        self,
+        handle: int,
+        offset: int,
+        data: bytes,
+        *,
+        append: bool,
+        clear_set_id: bool,
+        mapped: bool = False,
     ) -> int:
+        del mapped  # write-back merges no pages
         opened, file = self.live.table.get(handle)
         in_overlay = partial(self._files.write, append=append, clear_set_id=clear_set_id)
         live = partial(
@@ -280,7 +288,10 @@ class WriteBackFilesystem(Filesystem):
         self._check_loss(handle)
         return self.live.read_at_once(handle, offset, size)
 
-    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
+    def write_at_once(
+        self, handle: int, offset: int, data: Data, *, clear_set_id: bool, mapped: bool = False
+    ) -> bool:
+        del mapped
         try:
             self._files.write(handle, offset, data, append=False, clear_set_id=clear_set_id)
         except NotDelegated:

@@ -264,11 +264,10 @@ def _mount(options: argparse.Namespace) -> int:
     _check_write_back(options)
     _check_readers(options)
     _check_packages("mount" if options.binding == "direct" else "fuse")
-    import uvloop
-
     from nokv.mounts import check, check_absent_names
     from nokv.wire.address import parse_address
     from nokv_fuse.live.context import VALID_S
+    from nokv_fuse.process import event_loop
     from nokv_fuse.process.keeper_channel import split
     from nokv_fuse.process.serve import LOG_FORMAT, run
     from nokv_fuse.process.startup_checks import avoid
@@ -335,7 +334,9 @@ def _mount(options: argparse.Namespace) -> int:
     _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too
     channel = split(directory, started) if options.binding == "direct" else None
-    if uvloop.run(run(connecting, source, directory, ready, how, channel, options.source, cache)):
+    if event_loop.run(
+        run(connecting, source, directory, ready, how, channel, options.source, cache)
+    ):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
     return 0

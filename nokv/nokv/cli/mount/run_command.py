@@ -94,7 +94,7 @@ class Place(NamedTuple):
 def begin(options: argparse.Namespace) -> int:
     """Find the directories, and run the command."""
     try:
-        import uvloop
+        from nokv_fuse.process import event_loop
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
         raise ConfigError(message, hint=install_hint("mount")) from None
@@ -124,7 +124,7 @@ def begin(options: argparse.Namespace) -> int:
     run_sandbox.check_options(options)
     if here is not None and copies_here:
         _note_repository(Path(place.cwd), is_confined=options.sandbox)
-    return uvloop.run(_work(_program(options, place), options, place))
+    return event_loop.run(_work(_program(options, place), options, place))
 
 
 async def _read_resumed(options: argparse.Namespace) -> None:

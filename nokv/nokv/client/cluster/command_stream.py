@@ -159,6 +159,12 @@ class CommandStream:
         """The number of commands without an outcome."""
         return len(self._open)
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a caller waits for an outcome, or for `drain`."""
+        is_draining = not all(one.done() for one in self._idle)
+        return is_draining or not all(call.answer.done() for call in self._open.values())
+
     def open_commands(self) -> list[bytes]:
         """Return the encoded commands without an outcome, ordered by sequence number."""
         return [call.data for _, call in sorted(self._open.items())]
@@ -500,7 +506,7 @@ class CommandStream:
                 call.settled = call.settled or self._loop.create_future()
                 await asyncio.shield(call.settled)
 
-    async def drain(self, timeout_s: float) -> bool:
+    async def drain(self, timeout_s: float | None) -> bool:
         """Wait until all outcomes are known. Return False if that takes longer than `timeout_s`."""
         if not self._open:
             return True

@@ -84,6 +84,8 @@ class Session:
         self.lock_waits: Final = LockWaits(router, opened.session, caller, lambda: self.valid, rng)
         self.staging: Final = asyncio.Semaphore(STAGES_MAX)
         """Lets publishes of directories wait instead of exceeding the cluster's limit."""
+        self.ended: Final = asyncio.Event()
+        """Set within a renewal's interval after the session has lapsed."""
         self._router = router
         self._rng = rng
         self._clock_ns = clock_ns
@@ -184,6 +186,7 @@ class Session:
                 reason = self._router.credential.refusal or "this client was paused or cut off"
                 log.warning("session %x has ended: %s", self.id, reason)
             self._dead = error
+            self.ended.set()
 
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
@@ -259,15 +262,20 @@ class Session:
         self._dead = self._dead or SessionExpired("the client was closed")
         await self.stream.close()
 
-    async def retire(self, settle_s: float) -> None:
-        """After the session has ended, ask for open outcomes for up to `settle_s`, then give up."""
+    async def retire(self, settle_s: float | None) -> None:
+        """After the session has ended, ask for open outcomes, then send nothing more.
+
+        It gives up after `settle_s`, unless a caller still waits. None: it never gives up.
+        """
         assert not self.valid
+        self._die(SessionExpired(f"session {self.id:x} could not be renewed in time"))
         self.lock_waits.close()
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.gather(self._keeper, return_exceptions=True)
-        await self.stream.drain(settle_s)
-        await self.stream.close(self._dead or SessionExpired(f"session {self.id:x} has ended"))
+        while not await self.stream.drain(settle_s) and self.stream.is_awaited:
+            pass
+        await self.stream.close(self._dead)
 
     # ------------------------------------------------------------ uploads
 

@@ -1,0 +1,159 @@
+"""Merges the pages of a mapping with what other machines have stored since their bases.
+
+A byte remains ours if it differs from the base, or if write(2) has set it. All others take the
+stored value. The merged page replaces ours, and the stored file becomes its base.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from nokv.client.inner import Core, OpenBody, Options, open_body
+from nokv.concurrency.tasks import in_parallel
+from nokv.errors import BodyGone, ObjectMissing, Stale
+from nokv.objects.transfer.read import plan_read
+from nokv.types.values import At, Attr
+from nokv_fuse.files.contents import Base, Unpublished
+from nokv_fuse.files.page_bases import ALL_BYTES, mask_of, pages_of
+from nokv_fuse.files.page_copies import PageCopies, PageCopy, padded
+from nokv_fuse.values import PAGE_BYTES
+
+WINDOW_PAGES: Final = 256
+"""Pages that are fetched together."""
+
+WINDOWS_AT_ONCE: Final = 4
+
+_CHANGED: Final = b"\0" + b"\xff" * 255
+"""Turns the XOR of two pages into a mask of whole bytes."""
+
+_BITS: Final = bytes.maketrans(b"01", b"\0\xff")
+
+
+class _Part(NamedTuple):
+    """Unpublished bytes that lie in one page."""
+
+    page: int
+    start: int
+    """The offset in the page."""
+    data: memoryview
+
+
+def merged(ours: bytes, base: bytes, theirs: bytes, written: int) -> bytes:
+    """Return the merge of three pages. `written` has a bit for each byte that must be ours."""
+    own = int.from_bytes(ours, "little")
+    changed = (own ^ int.from_bytes(base, "little")).to_bytes(PAGE_BYTES, "little")
+    mask = int.from_bytes(changed.translate(_CHANGED), "little")
+    if written:
+        mask |= int.from_bytes(f"{written:0{PAGE_BYTES}b}".encode().translate(_BITS), "big")
+    stored = int.from_bytes(theirs, "little")
+    return (stored ^ (stored ^ own) & mask).to_bytes(PAGE_BYTES, "little")
+
+
+class PageMerge:
+    """The merges of one publish.
+
+    Args:
+        core, options: the client.
+        attr: the file as this mount knows it.
+        changes: those that are published. A merge changes their bytes in place.
+        epoch: pages of this epoch fit `attr`.
+    """
+
+    def __init__(
+        self, core: Core, options: Options, attr: Attr, changes: Unpublished, epoch: int
+    ) -> None:
+        self.generation = attr.generation
+        """The generation for which the pages are right, unless a merge is due."""
+        self.is_due = changes.has_pages_before(epoch)
+        self.changed_pages = 0
+        self._core, self._options = core, options
+        self._at = At(attr.view, attr.inode)
+        self._changes = changes
+
+    def has_pages(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> bool:
+        """Return whether ranges, which count from `offset`, have a page of a mapping."""
+        mapped = self._changes.mapped.keys()
+        pages = (pages_of(offset + start, len(data)) for start, data in ranges)
+        return bool(mapped) and not all(map(mapped.isdisjoint, pages))
+
+    async def run(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> bool:
+        """Merge such ranges with the stored file. Return whether their bytes have changed.
+
+        Raises:
+            OSError: EIO: another machine has changed a page whose base is unknown.
+        """
+        before = self.changed_pages
+        parts = self._parts(offset, ranges)
+        windows = [list(one) for _, one in groupby(parts, lambda part: part.page // WINDOW_PAGES)]
+        stored = await open_body(self._core, self._options, self._at)
+        stored.outlives_session = True
+        try:
+            await in_parallel(windows, lambda one: self._merge(one, stored), WINDOWS_AT_ONCE)
+            self.generation = stored.attr.generation
+        except BodyGone:  # it has changed again, so the next command fails and merges again
+            self.generation = 0
+        finally:
+            stored.close()
+        return self.changed_pages != before
+
+    def _parts(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> list[_Part]:
+        parts = []
+        for start, data in ranges:
+            for page in pages_of(offset + start, len(data)):
+                if page in self._changes.mapped:
+                    at = page * PAGE_BYTES - offset - start
+                    parts.append(_Part(page, max(0, -at), data[max(0, at) : at + PAGE_BYTES]))
+        return parts
+
+    async def _merge(self, parts: list[_Part], stored: OpenBody) -> None:
+        mapped, first = self._changes.mapped, parts[0].page
+        offset, length = first * PAGE_BYTES, (parts[-1].page + 1 - first) * PAGE_BYTES
+        plan = plan_read(await stored.lookup(offset, length), offset, length)
+        bases: dict[Base, Base] = {}
+        for base in dict.fromkeys(mapped[part.page].base for part in parts):
+            if not isinstance(base, OpenBody):
+                bases[base] = base
+                continue
+            base.outlives_session = True
+            if plan != plan_read(await base.lookup(offset, length), offset, length):
+                bases[base] = await _fetch(base, offset, length)
+        theirs = await stored.read(offset, length) if bases else b""
+        for part in parts:
+            known, at = mapped[part.page], (part.page - first) * PAGE_BYTES
+            if known.base in bases:
+                self._merge_part(part, bases[known.base], padded(theirs[at : at + PAGE_BYTES]))
+        for part in parts:
+            mapped[part.page] = mapped[part.page]._replace(base=stored)
+
+    def _merge_part(self, part: _Part, base: Base, theirs: bytes) -> None:
+        page, end, cut = part.page, part.start + len(part.data), self._changes.cut
+        written = self._changes.mapped[page].written
+        if cut is not None:
+            written |= mask_of(page, cut, (page + 1) * PAGE_BYTES)
+        if written == ALL_BYTES or part.data == theirs[part.start : end]:
+            return
+        ours, old = padded(bytes(part.start) + part.data), None
+        if isinstance(base, PageCopy):
+            if base.equals(page, theirs):
+                return
+            old = ours if base.equals(page, ours) else base.page(page)
+        if old is None:
+            message = (
+                f"another machine has changed page {page}, and the mount no longer knows which"
+                " of its bytes the mapping has changed"
+            )
+            raise OSError(errno.EIO, message)
+        data = merged(ours, old, theirs, written)[part.start : end]
+        self.changed_pages += data != part.data
+        part.data[:] = data
+
+
+async def _fetch(body: OpenBody, offset: int, length: int) -> PageCopy | None:
+    """Return pages of an older generation, or None if the collector has deleted them."""
+    try:
+        return PageCopies().add(offset // PAGE_BYTES, await body.read(offset, length))
+    except (ObjectMissing, Stale):
+        return None
