@@ -500,8 +500,8 @@ def up_to_the_root(original: Any, source: Any, at: Any) -> Any:
 
 
 @plant("locks", "locks outlive their session", (ops_session, "end_session_locks"))
-def lasting_locks(original: Any, ctx: Context, session_id: int) -> None:
-    del original, ctx, session_id
+def lasting_locks(original: Any, ctx: Context, session_id: int, **how: bool) -> None:
+    del original, ctx, session_id, how
 
 
 @plant("lists", "the mask does not count", (permissions, "allows"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 from typing import Any
 
@@ -88,13 +89,13 @@ def old_pages(original: Any, *arguments: Any, **named: Any) -> Any:
 
 @plant(
     "an owner that has lost its lock publishes in the next session",
-    (files, "publish"),
+    (files, "Source"),
     ("A", "open f; count"),
     ("B", "open f; count; count"),
     faults=("end", "expire"),
 )
-def publish_without_lock(original: Any, *arguments: Any, **named: Any) -> Any:
-    return original(*arguments[:4], **named)
+def publish_without_lock(original: Any, *arguments: Any) -> Any:
+    return original(*arguments)._replace(session=lambda: asyncio.sleep(0))
 
 
 @plant("a lock is granted without a look at the file", (File, "renew"), ("A", COUNT), ("B", COUNT))

@@ -16,10 +16,10 @@ from tests.unit.fuse.files.test_cluster_locks import FLOCK, SHARED, WHOLE, open_
 
 from nokv.client import AsyncClient
 from nokv.client.cluster import command_stream, lock_waits
-from nokv.errors import LockDeadlock, LockHeld
+from nokv.errors import LockDeadlock, LockHeld, NotReady
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CACHED_RANGES_MAX
-from nokv.types.locks import CACHE_QUIET_S, CacheLock, ReturnLock, SetLock
+from nokv.types.locks import CACHE_QUIET_S, CacheLock, ReclaimLocks, ReturnLock, SetLock
 from nokv_fuse.files import cached_locks, cluster_locks, handles
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Lock
@@ -176,7 +176,7 @@ def test_only_the_lock_of_a_program_refuses(call: str, is_held: bool) -> None:
 
 
 @pytest.mark.usefixtures("_any_client")
-@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.allow_logs("session .* has ended", "the locks of .* have ended")
 @pytest.mark.parametrize("is_held", [False, True])
 def test_the_end_of_the_session_fails_only_a_program_with_a_lock(is_held: bool) -> None:
     async def test(s: Scene) -> None:
@@ -184,9 +184,11 @@ def test_the_end_of_the_session_fails_only_a_program_with_a_lock(is_held: bool) 
             await s.here.lock(s.one, WHOLE, wait=False)
         asking = await s.meet(s.there.lock(s.other, WHOLE, wait=False))
         session = s.here.requests.core.session_now
+        s.cluster.refuse = lambda one: NotReady("later") if type(one.op) is ReclaimLocks else None
         session._lapsed = True
         s.cluster.expire(session.id)
         await asking
+        s.cluster.refuse = lambda _: None
         with pytest.raises(OSError) as raised:  # noqa: PT011
             await s.here.lock(s.one, WHOLE, wait=False)
         assert raised.value.errno == (errno.EIO if is_held else errno.EAGAIN)

@@ -18,7 +18,7 @@ from tests.unit.fuse.calls import ROOT, make, write
 from nokv.errors import LockHeld, NokvError, NotReady
 from nokv.types.commands import Command
 from nokv.types.copies import CopyRange
-from nokv.types.locks import CancelLock, LockKind, SetLock
+from nokv.types.locks import CancelLock, LockKind, ReclaimLocks, SetLock
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.files.file import File
 from nokv_fuse.kernel.notifications import Notifications
@@ -245,7 +245,9 @@ def test_the_end_of_a_mount_does_not_wait_for_a_lock() -> None:
     run(test)
 
 
-@pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
+@pytest.mark.allow_logs(
+    "session .* has ended", "the locks of .* have ended", "changes of .* were lost"
+)
 @pytest.mark.parametrize("noticed", [False, True])
 def test_after_its_session_a_lock_holder_changes_nothing(noticed: bool) -> None:
     async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
@@ -254,10 +256,10 @@ def test_after_its_session_a_lock_holder_changes_nothing(noticed: bool) -> None:
         await here.lock(holder, WHOLE, wait=False)
         await write(here, writer, 0, b"unpublished")
         cluster.expire(session_of(cluster))
-        if noticed:
-            await here.mkdir(ROOT, 1, b"d", 0o755, 0)
         other = await open_(there, b"f")
         await there.lock(other, WHOLE, wait=False)
+        if noticed:
+            await here.mkdir(ROOT, 1, b"d", 0o755, 0)
         for handle in (holder, writer):
             for _ in range(2):
                 with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
@@ -276,10 +278,10 @@ def test_after_its_session_a_lock_holder_changes_nothing(noticed: bool) -> None:
     run(test)
 
 
-@pytest.mark.allow_logs("session .* has ended")
-def test_a_copy_under_a_lock_is_not_repeated_in_the_next_session() -> None:
+@pytest.mark.allow_logs("session .* has ended", "the locks of .* have ended")
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_a_copy_under_a_lock_is_repeated_only_with_the_lock(is_overtaken: bool) -> None:
     async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
-        del there
         _, source = await make(here, b"f", b"new")
         _, target = await make(here, b"g", b"old")
         await here.lock(target, WHOLE, wait=False)
@@ -289,12 +291,20 @@ def test_a_copy_under_a_lock_is_not_repeated_in_the_next_session() -> None:
             if isinstance(command.op, CopyRange) and cluster.session(session).alive:
                 cluster.expire(session)
                 return NotReady("the session ends before the next attempt")
-            return None
+            return NotReady("later") if isinstance(command.op, ReclaimLocks) else None
 
         cluster.refuse = refuse
-        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
-            await here.copy_file_range(source, 0, target, 0, 3)
-        assert await here.read(await open_(here, b"g"), 0, 9) == b"old"
+        copying = asyncio.create_task(here.copy_file_range(source, 0, target, 0, 3))
+        while cluster.session(session).alive:
+            await there.statfs(ROOT, 1)
+        if is_overtaken:
+            await there.lock(await open_(there, b"g"), WHOLE, wait=False)
+        cluster.refuse = lambda _: None
+        await asyncio.wait({copying})
+        assert isinstance(copying.exception(), OSError) == is_overtaken
+        assert await here.read(await open_(here, b"g"), 0, 9) == (
+            b"old" if is_overtaken else b"new"
+        )
 
     run(test)
 
@@ -327,7 +337,7 @@ def test_shared_memory_of_sqlite_is_locked_by_one_mount_at_a_time() -> None:
     run(test)
 
 
-@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.allow_logs("session .* has ended", "the locks of .* have ended")
 @pytest.mark.parametrize("change", ["write", "truncate", "grow", "clear", "copy"])
 def test_a_change_fails_if_its_lock_is_lost_while_it_waits(change: str, monkeypatch) -> None:
     async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
@@ -340,6 +350,7 @@ def test_a_change_fails_if_its_lock_is_lost_while_it_waits(change: str, monkeypa
         async def lose_lock(*_: object, **__: object) -> None:
             monkeypatch.undo()
             cluster.expire(session)
+            await there.lock(await open_(there, b"f"), WHOLE, wait=False)
             await here.mkdir(ROOT, 1, b"d", 0o755, 0)
             assert await here.read(reader, 4, 20) == b"re"  # the file notices its loss
 
@@ -360,15 +371,16 @@ def test_a_change_fails_if_its_lock_is_lost_while_it_waits(change: str, monkeypa
     run(test)
 
 
-@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.allow_logs("session .* has ended", "the locks of .* have ended")
 @pytest.mark.parametrize("call", ["unlock", "close", "read"])
 def test_a_reader_learns_that_it_has_lost_its_lock(call: str, monkeypatch) -> None:
-    async def test(cluster: Cluster, here: LiveFilesystem, _: LiveFilesystem) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, holder = await make(here, b"f", b"before")
         await here.lock(holder, SHARED, wait=False)
 
         async def lose_lock(*_: object) -> bytes:
             cluster.expire(session_of(cluster))
+            await there.lock(await open_(there, b"f"), WHOLE, wait=False)
             await here.mkdir(ROOT, 1, b"d", 0o755, 0)
             return b"change"
 
@@ -387,7 +399,9 @@ def test_a_reader_learns_that_it_has_lost_its_lock(call: str, monkeypatch) -> No
     run(test)
 
 
-@pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
+@pytest.mark.allow_logs(
+    "session .* has ended", "the locks of .* have ended", "changes of .* were lost"
+)
 def test_the_log_of_sqlite_is_protected_by_the_locks_of_its_shared_memory() -> None:
     async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, log = await make(here, b"db-wal", b"old")

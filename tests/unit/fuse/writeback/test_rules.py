@@ -40,7 +40,9 @@ from nokv_fuse.writeback.names import OverlayNames
 from nokv_fuse.writeback.overlay import Overlay
 from nokv_fuse.writeback.reads import OverlayReads
 
-pytestmark = pytest.mark.allow_logs("session .* has ended", "were lost", "nothing was lost")
+pytestmark = pytest.mark.allow_logs(
+    "session .* has ended", "were lost", "nothing was lost", "locks of .* have ended"
+)
 
 LONG_S = 600.0
 PATIENCE_S = 15.0
@@ -587,9 +589,22 @@ async def test_changes_end_with_their_lock(s: Scene) -> None:
     handle = await s.p.open("old")
     await s.p.fs.lock(handle, LOCK, wait=False)
     await s.p.write(handle, 0, b"too late")
-    await s.end_session()
-    await fails(errno.EIO, s.p.sync())
+    s.cluster.expire(s.p.live.requests.core.session_now.id)
+    async with s.other.lock("/w/old"):
+        await s.end_session()
+        await fails(errno.EIO, s.p.sync())
     assert await s.other.read_bytes("/w/old") == DATA
+
+
+@scene()
+async def test_changes_continue_with_their_lock(s: Scene) -> None:
+    handle = await s.p.open("old")
+    await s.p.fs.lock(handle, LOCK, wait=False)
+    await s.p.write(handle, 0, b"in ")
+    await s.end_session()
+    await s.p.write(handle, 3, b"time")
+    await s.p.sync()
+    assert (await s.other.read_bytes("/w/old")).startswith(b"in time")
 
 
 # ---------------------------------------------------------------- limits
@@ -762,7 +777,9 @@ RULES = {
     "a repeated batch has no values": Rule(
         J._attributes, "not done.values", "False", test_a_batch_whose_answer_ended_with_its_session
     ),
-    "lost locks": Rule(J._commit, "self._need_locks()", "pass", test_changes_end_with_their_lock),
+    "lost locks": Rule(
+        J._commit, "await self._need_locks()", "pass", test_changes_end_with_their_lock
+    ),
     "memory": Rule(J.changeable, "(n_bytes and", "(False and", test_writes_wait_for_memory),
     "queue": Rule(J.changeable, ">= QUEUED_MAX", "< 0", test_changes_wait_for_the_queue),
     "eviction": Rule(

@@ -262,7 +262,7 @@ def test_programs_reach_what_they_are_for() -> None:
         (set_lock, "settle", lambda table: Settled(table, ())),
         (set_lock, "would_deadlock", lambda *_: False),
         (inodes, "end_inode_locks", lambda *_: None),
-        (ops_session, "end_session_locks", lambda *_: None),
+        (ops_session, "end_session_locks", lambda *_, **__: None),
         (set_lock, "need_returned", lambda *_, **__: None),
         (cache_lock, "with_range", lambda holds, _: holds),
     ],
