@@ -15,6 +15,8 @@
     python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench defaults crowd --against DIR    what the caches of mounts can slow down
+    python -m bench mappings --against DIR     LMDB, SQLite, and mounts that fill one mapped file
+    python -m bench mappings --mounts 1 --mounts 64 --repeats 1
     python -m bench ceiling --work samples     the most that one mount delivers, beside JuiceFS
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
@@ -64,6 +66,7 @@ from bench.mounts import (
     delegations,
     distance,
     dlio,
+    mappings,
     mount,
     programs,
     write_back,
@@ -92,6 +95,7 @@ GROUPS: Final = {
     "warm": Group(cached_reads.run, 1.0),
     "defaults": Group(defaults.run, 1.0),
     "crowd": Group(defaults.crowd, 1.0, 2),
+    "mappings": Group(mappings.run, 1.0, 5),
     "ceiling": Group(ceiling.run, 1.0, 5),
     "write-back": Group(write_back.run, 1.0),
     **{
@@ -163,6 +167,8 @@ def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
     for name in ("seconds", "repeats", "round_trip_ms"):
         if (value := getattr(given, name)) is not None and not 0 < value < math.inf:
             parser.error(f"--{name.replace('_', '-')} must be a positive number, got {value}")
+    if given.mounts and min(given.mounts) < 1:
+        parser.error(f"--mounts must be a positive number, got {min(given.mounts)}")
     if not given.directory.is_dir():
         parser.error(f"--directory {given.directory} is not a directory")
     if given.charts and given.charts.exists() and not given.charts.is_dir():
@@ -218,9 +224,10 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in distance, ceiling, commands, programs, defaults, crowd, damage, dlio"
-        " and fleet",
+        help="a column in distance, ceiling, commands, programs, defaults, crowd, mappings,"
+        " damage, dlio and fleet",
     )
+    add("--mounts", type=int, action="append", metavar="N", help="of mappings; default: 1 and 8")
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     add("--round-trip-ms", type=float, metavar="MS", help="add this to every link of all systems")
     add("--cold", action="store_true", help="drop the page cache before each command of scale")
@@ -266,6 +273,7 @@ async def run(given: argparse.Namespace) -> None:
             given.charts,
             given.cold,
             given.model and (given.model, given.model_url),
+            given.mounts or (),
         )
         if lines := await group.run(bench):
             measured[name] = lines

@@ -90,6 +90,10 @@ GOALS: Final = (
         )
     ),
     Goal(
+        "one writer of a mapping, LMDB / SQLite / fill, rate",
+        *(AGAINST, "mappings", dict.fromkeys(("lmdb", "sqlite", "fill"), 0.9)),
+    ),
+    Goal(
         "live mount, epoch / 256 MiB again, time",
         JUICEFS,
         "warm",

@@ -47,6 +47,8 @@ class Bench:
     """Whether the group `scale` drops the page cache before each command."""
     model: tuple[str, str] | None = None
     """The name and URL of the language model for the group `agent`; None: scripts play it."""
+    mounts: Sequence[int] = ()
+    """The numbers of mounts that fill one file in the group `mappings`; empty: its defaults."""
 
     def wants(self, place: str) -> bool:
         """Return whether a column is chosen."""
