@@ -38,6 +38,8 @@ AIMS = (
     Event.RECALLED,
     Event.LOCK_CACHED,
     Event.LOCK_QUEUED,
+    Event.LOCKS_MOVED,
+    Event.LOCKS_RECLAIMED,
     Event.PACKED,
     Event.IMAGE_INSTALLED,
     Event.BATCH_COMMITTED,
@@ -98,6 +100,7 @@ class Faults:
         of_clients = {
             self.pause_client: 3,
             self.cut_client: 2,
+            self.lapse_holder: 4,
             self.kill_mount: 2,
             self.drop_answer: 4,
         }
@@ -322,12 +325,13 @@ class Faults:
 
     # ------------------------------------------------------------ clients
 
-    def _client(self) -> tuple[Client, Process]:
+    def _client(self, holders_share: float = 0.5) -> tuple[Client, Process]:
         """Prefer one that holds a lock."""
         processes = self._clients.processes()
         held = [one for one in self._record.holds if one.granted_s < one.ended_s == float("inf")]
         holders = [one.call.client for one in held if one.call.client in processes]
-        client = self._rng.choice(holders if holders and self._rng.random() < 0.5 else [*processes])
+        has_holder = holders and self._rng.random() < holders_share
+        client = self._rng.choice(holders if has_holder else [*processes])
         return client, processes[client]
 
     async def pause_client(self) -> None:
@@ -339,6 +343,24 @@ class Faults:
         client, process = self._client()
         with self._causing(Harm.NO_CLUSTER, RECOVERY_S, client), self._cluster.isolated(process):
             await asyncio.sleep(self._lasts_s())
+
+    async def lapse_holder(self) -> None:
+        """Keep a client with a lock away until its session lapses, or has expired as well."""
+        rng, cluster = self._rng, self._cluster
+        aim = rng.choice((None, Event.LOCK_CACHED, Event.LOCK_CACHED, Event.LOCK_QUEUED))
+        client = aim and await self._next(listeners[aim])
+        await asyncio.sleep(10 ** rng.uniform(-3, -1))
+        if client not in self._clients.processes():
+            client, _ = self._client(holders_share=1.0)
+        for _ in range(rng.choice((1, 1, 2))):
+            if (process := self._clients.processes().get(client)) is None:
+                return
+            away = rng.choice((cluster.paused, cluster.isolated))(process)
+            with self._causing(Harm.NO_CLUSTER, RECOVERY_S, client), away:
+                await asyncio.sleep(cluster.session_ttl_s + rng.choice((-1, 2)) + rng.random())
+            if not self._left_s:
+                return
+            await asyncio.sleep(10 ** rng.uniform(-3, -0.5))  # So the next one may hit the reclaim.
 
     async def kill_mount(self) -> None:
         client, _ = self._client()

@@ -17,6 +17,11 @@ LOG = f"{FIXED}/log"
 """Programs mostly append to it."""
 RECORDS, FLOCKED = f"{FIXED}/records", f"{FIXED}/flocked"
 """Programs write to these only under a lock: of fcntl(2) and of flock(2)."""
+SHM, WAL = f"{FIXED}/db-shm", f"{FIXED}/db-wal"
+"""As in SQLite, programs lock the first one and write to the second."""
+JOBS = (f"{RECORDS}-1", f"{RECORDS}-2", f"{FLOCKED}-1")
+"""Mostly one mount locks each of these, so that it can reclaim its locks after a fault."""
+LOCKED = (RECORDS, FLOCKED, SHM, WAL, *JOBS)
 SLOTS = ((0, 10), (10, 20), (20, 36), (36, 40))
 """The ranges that are locked, in cells."""
 LOCKED_CELLS = SLOTS[-1][1]

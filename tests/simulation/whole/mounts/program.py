@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
-from tests.simulation.whole.mounts import limits
+from tests.simulation.whole.mounts import layout, limits
 from tests.simulation.whole.mounts.dentries import Thread
 from tests.simulation.whole.mounts.inodes import Inode, Key
 from tests.simulation.whole.mounts.kernel import File
@@ -48,7 +48,7 @@ log = logging.getLogger("simulation")
 _pids = count(1)
 
 
-@dataclass
+@dataclass(eq=False)
 class Descriptor:
     file: File
     path: str
@@ -78,6 +78,7 @@ class Program:
         THREADS[self._thread.pid] = self._thread
         self._name = f"{machine.client}p{self._thread.pid}"
         self._writes = count(1)
+        self._open: list[Descriptor] = []
 
     def _path(self, path: str) -> str:
         if path.startswith("."):
@@ -251,13 +252,16 @@ class Program:
             opened = Descriptor(file, path, call.begun_s, self._now_s(), call.begun_s)
             if flags & os.O_TRUNC:
                 opened.unsynced.append(self._change(call, opened.key, node=file.inode.node, cut=0))
+            self._open.append(opened)
             return opened
 
     async def reopen(self, old: Descriptor, flags: int) -> Descriptor:
         """Open a file again through its descriptor. The mount may use a lookup just before."""
         with self._call("reopen", old) as call:
             file = await self._kernel.reopen(self._thread, old.file.inode, flags)
-            return Descriptor(file, old.path, call.begun_s, self._now_s(), call.begun_s - OPEN_S)
+            opened = Descriptor(file, old.path, call.begun_s, self._now_s(), call.begun_s - OPEN_S)
+            self._open.append(opened)
+            return opened
 
     async def fstat(self, opened: Descriptor) -> None:
         with self._call("fstat", opened) as call:
@@ -282,6 +286,7 @@ class Program:
             yield
         finally:
             change = self._change(call, opened.key, node=opened.file.inode.node, **what)
+            change.holds = tuple(hold for one in self._open for hold in one.holds)
         opened.unsynced.append(change)
 
     async def write(self, opened: Descriptor, start: int, number: int) -> None:
@@ -325,6 +330,7 @@ class Program:
             await self._kernel.fsync(self._thread, opened.file)
 
     async def close(self, opened: Descriptor, shared_s: float = 0.0) -> None:
+        self._open.remove(opened)
         with self._call("close", opened) as call, self._syncing(call, opened, is_close=True):
             for hold in opened.holds:
                 hold.unlock = call
@@ -349,7 +355,9 @@ class Program:
         kind = fcntl.F_WRLCK if is_exclusive else fcntl.F_RDLCK
         text = f"lock {span or 'flock'} {'exclusive' if is_exclusive else 'shared'}{' wait' * wait}"
         with self._call(text, opened) as call:
-            hold = Hold(call, self, opened.key, span, is_exclusive)
+            hold = Hold(
+                call, self, opened.key, span, is_exclusive, is_alone=opened.path == layout.SHM
+            )
             self._record.holds.append(hold)
             try:
                 await self._kernel.lock(

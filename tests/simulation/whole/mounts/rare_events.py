@@ -32,6 +32,13 @@ class Event(StrEnum):
     LOCK_QUEUED = "a lock waits in the queue"
     LOCK_INTERRUPTED = "a signal ends the wait for a lock"
     LOCK_LOST = "a program loses its lock with the session"
+    LOCKS_MOVED = "a mount reclaims locks before their session expires"
+    LOCKS_RECLAIMED = "a mount reclaims locks after their session has expired"
+    CACHED_LOCK_RECLAIMED = "a mount reclaims locks that were under a cached one"
+    RECLAIM_REFUSED = "the cluster refuses a reclaim"
+    LOCK_WAIT_REPEATED = "a wait for a lock continues in the next session"
+    HOLDER_OVERTAKEN = "another client gets the lock of a mount that is away"
+    DEAD_HOLDER_OVERTAKEN = "another client gets the lock of a dead mount"
     LOCK_OUTLASTS_TTL = "a lock is held for longer than a session's time to live"
 
     # Files

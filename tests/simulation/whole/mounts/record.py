@@ -103,6 +103,8 @@ class Change:
     """An unlock or a rename of its file. It is stored by then, or else the next sync fails."""
     synced_by: Call | None = None
     """The call whose success has promised that it is stored."""
+    holds: tuple[Hold, ...] = ()
+    """The locks that its program had."""
 
     def __post_init__(self) -> None:
         self.appends = self.start is None
@@ -159,6 +161,8 @@ class Hold:
     ended_s: float = inf
     is_rest: bool = False
     """Whether an unlock has left it of a larger one."""
+    is_alone: bool = False
+    """Whether it excludes all locks that other machines want on its file, as on a `*-shm`."""
 
     def overlaps(self, span: tuple[int, int]) -> bool:
         return self.span is not None and self.span[0] < span[1] and span[0] < self.span[1]
@@ -176,6 +180,8 @@ class Hold:
         """Return whether they conflict if their owners, or the sessions of these, differ."""
         if self is other or self.place != other.place:
             return False
+        if self.is_alone and self.call.client is not other.call.client:
+            return True
         overlaps = self.span is None if other.span is None else self.overlaps(other.span)
         return overlaps and (self.is_exclusive or other.is_exclusive)
 
@@ -229,7 +235,7 @@ class Record:
     lost_batches: list[tuple[Client, float]] = field(default_factory=list)
     """Each mount whose write-back has failed, and when."""
     locked: dict[str, Key] = field(default_factory=dict)
-    """The files that clients lock, by path."""
+    """The files that locks protect, by path."""
 
     def harmed_s(self, client: Client | None, from_s: float, to_s: float, *harms: Harm) -> float:
         """Return for how much of a time such faults have affected a client; None: any."""

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
 from math import inf
 from typing import Any, NamedTuple
 
@@ -19,7 +19,14 @@ from tests.simulation.whole.mounts.record import Cells, Client, Place, cells_of,
 from tests.simulation.whole.store import Store
 
 from nokv.client.cluster.session import Session
-from nokv.errors import BY_CODE, Delegated, PermissionDenied, SessionExpired, UnknownSession
+from nokv.errors import (
+    BY_CODE,
+    Delegated,
+    LockHeld,
+    PermissionDenied,
+    SessionExpired,
+    UnknownSession,
+)
 from nokv.objects.layout import BLOCKS_PREFIX, parse_name
 from nokv.state.machine import StateMachine
 from nokv.types import commands as c
@@ -73,6 +80,18 @@ class KnownSession:
     """When the cluster has ended it."""
 
 
+class Reclaim(NamedTuple):
+    """A `ReclaimLocks` that the cluster has decided."""
+
+    time_s: float
+    place: Key
+    old: KnownSession
+    new: KnownSession | None
+    """The session that has the locks now; None: it was refused, or asked for no locks."""
+    is_overtaken: bool
+    """Whether it was refused after a grant or a change that followed the old session's end."""
+
+
 @dataclass
 class KnownMoment:
     version: int
@@ -91,6 +110,9 @@ class Reference:
         self.clients: dict[Process, Client] = {}
         self.sessions: dict[tuple[int, int], KnownSession] = {}
         """By shard and number."""
+        self.reclaims: list[Reclaim] = []
+        self.refused_batches: list[tuple[Client | None, float]] = []
+        """Each mount whose write-back the cluster has refused to continue, and when."""
         self.moments: list[KnownMoment] = []
         self.snapshots: dict[str, int] = {}
         """The version of each snapshot and clone."""
@@ -204,6 +226,8 @@ class Reference:
             reach(Event.RECALLED if recalled or not model.state.writers else Event.WRITES_RECALLED)
         sender = self.sessions.get((shard, command.session))
         client = sender and sender.client
+        if sender is not None and got.version > model.version:
+            self._note_lapse(model, sender, command.op, got.code)
         wanted = _ask(model, command, got, has_ended=sender is not None and sender.ended_s < inf)
         log.debug("%s: %.300r: %s", client, command.op, _outcome(got))
         if (got.code, got.version, _granted(got)) != (
@@ -228,7 +252,41 @@ class Reference:
             if model.state.is_incomplete(self.top[0]):
                 self.incomplete_s.append(self._loop.now_s)
         if not model.version % FORGET_COMMANDS:
-            model.state.forget(model.cluster_ns - FORGET_NS)
+            self._forget(shard, model)
+
+    def _forget(self, shard: int, model: Model) -> None:
+        """Keep the sessions of mounts, which a `ReclaimLocks` without locks may still name."""
+        mounts = {
+            number: one
+            for number, one in model.state.sessions.items()
+            if (known := self.sessions.get((shard, number))) and known.client
+            if known.client.is_mount
+        }
+        model.state.forget(model.cluster_ns - FORGET_NS)
+        model.state.sessions |= mounts
+
+    def _note_lapse(self, model: Model, sender: KnownSession, op: c.Op, code: int) -> None:
+        """Note what a mount could continue in a new session. The model has not applied it yet."""
+        if isinstance(op, c.Replay) and code not in {0, SessionExpired.code}:
+            self.refused_batches.append((sender.client, self._loop.now_s))
+        if not isinstance(op, k.ReclaimLocks) or code not in {0, LockHeld.code}:
+            return
+        old, place = self.sessions[sender.session.shard, op.session], (op.at.view, op.at.inode)
+        lost = model.state.lost_locks.get((op.session, place))
+        is_changed = any(
+            before.places.get(place) != after.places.get(place) and after.client is not old.client
+            for before, after in pairwise(self.states_during(old.ended_s, inf))
+        )
+        is_overtaken = bool(code and (is_changed or (lost and lost.granted)))
+        new = sender if not code and (op.records or op.flocks) else None
+        self.reclaims.append(Reclaim(self._loop.now_s, place, old, new, is_overtaken))
+        if code:
+            reach(Event.RECLAIM_REFUSED)
+        elif new is not None:
+            reach(Event.LOCKS_RECLAIMED if old.ended_s < inf else Event.LOCKS_MOVED, old.client)
+            table = lost.tables[0] if lost else model.state.locks.get((*place, k.LockKind.RECORD))
+            if table is not None and any(session == op.session for session, _ in table.cached):
+                reach(Event.CACHED_LOCK_RECLAIMED)
 
     def _note(self, shard: int, command: c.Command, result: Result) -> None:
         if event := EVENTS.get(type(command.op)):
@@ -249,7 +307,7 @@ class Reference:
             case k.ReturnLock() if command.op.held:
                 reach(Event.LOCK_RETURNED_WITH_RANGES)
             case k.SetLock() if not _granted(result):
-                reach(Event.LOCK_QUEUED)
+                reach(Event.LOCK_QUEUED, self.sessions[shard, command.session].client)
 
     def _expired(self, known: KnownSession, *, is_closed: bool) -> None:
         self.note_lost_sessions()

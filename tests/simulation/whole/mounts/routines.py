@@ -28,6 +28,7 @@ WEIGHTS = {
     "build": 2,
     "use_database": 3,
     "hold_flock": 2,
+    "write_log": 1,
     "read_past": 2,
 }
 
@@ -45,9 +46,8 @@ class Routines:
         self._pause_s = pause_s
 
     async def work(self, weights: dict[str, float], stop: asyncio.Event) -> None:
-        connection = self._program.machine.kernel.dentries.connection
         has_entered = False  # The judges know nothing above the tree.
-        while not stop.is_set() and not connection.is_aborted:
+        while self._goes_on(stop):
             with suppress(OSError):
                 if not has_entered:
                     await self._program.chdir("")
@@ -55,6 +55,9 @@ class Routines:
                 (name,) = self._rng.choices(list(weights), list(weights.values()))
                 await getattr(self, name)()
             await asyncio.sleep(self._rng.expovariate(1 / self._pause_s))
+
+    def _goes_on(self, stop: asyncio.Event) -> bool:
+        return not (stop.is_set() or self._program.machine.kernel.dentries.connection.is_aborted)
 
     def _thought_s(self) -> float:
         if self._rng.random() < 0.02:
@@ -229,12 +232,21 @@ class Routines:
             await self._think()
         await self._think()
 
-    async def use_database(self) -> None:
+    async def run_job(self, own: str, stop: asyncio.Event) -> None:
+        """Keep a file of `layout.JOBS` locked most of the time. Visit another one now and then."""
+        while self._goes_on(stop):
+            path = own if self._rng.random() < 0.9 else self._rng.choice(layout.JOBS)
+            is_flocked = path.startswith(layout.FLOCKED)
+            with suppress(OSError):
+                await (self.hold_flock if is_flocked else self.use_database)(path)
+            await asyncio.sleep(0.1)
+
+    async def use_database(self, path: str = layout.RECORDS) -> None:
         """Run quick transactions, as SQLite does, so that the mount caches the lock."""
         rng = self._rng
         for _ in range(rng.choice((1, 1, 3))):
             shared_s = rng.choice((0, rng.random()))
-            async with self._opened(layout.RECORDS, os.O_RDWR, shared_s) as opened:
+            async with self._opened(path, os.O_RDWR, shared_s) as opened:
                 for _ in range(rng.randint(1, 5)):
                     await self._release(opened)
                     with suppress(BlockingIOError, InterruptedError):
@@ -261,10 +273,10 @@ class Routines:
         while opened.holds:
             await self._program.unlock(opened, self._rng.choice(opened.holds).span)
 
-    async def hold_flock(self) -> None:
+    async def hold_flock(self, path: str = layout.FLOCKED) -> None:
         """Keep a whole file locked, often for longer than a session lives without renewals."""
         writes, whole = self._rng.random() < 0.7, (0, layout.LOCKED_CELLS)
-        async with self._opened(layout.FLOCKED, os.O_RDWR) as opened:
+        async with self._opened(path, os.O_RDWR) as opened:
             await self._lock(opened, None, is_exclusive=writes)
             await self._use_locked(opened, whole, writes=writes)
             if self._rng.random() < 0.25:
@@ -273,6 +285,23 @@ class Routines:
                 reach(Event.LOCK_OUTLASTS_TTL)
             if self._rng.random() < 0.5:
                 await self._program.unlock(opened, None)
+
+    async def write_log(self) -> None:
+        """Write to a `*-wal` under the locks of its `*-shm`, as SQLite does."""
+        program, rng, (users, writer, *_) = self._program, self._rng, layout.SLOTS
+        async with (
+            self._opened(layout.SHM, os.O_RDWR) as shm,
+            self._opened(layout.WAL, os.O_RDWR) as wal,
+        ):
+            await self._lock(shm, users, is_exclusive=False)
+            for _ in range(rng.randint(1, 3)):
+                await self._think()
+                await self._lock(shm, writer, is_exclusive=True)
+                await program.write(wal, rng.randrange(8), rng.randint(1, 12))
+                await self._think()
+                if rng.random() < 0.5:
+                    await program.fsync(wal)
+                await program.unlock(shm, writer)
 
     # ------------------------------------------------------------ the past
 
@@ -300,7 +329,7 @@ class Routines:
             await program.fsync(opened)
         await program.rename(path, moved)
         whole = 0, layout.LOCKED_CELLS
-        for locked, span in (layout.RECORDS, whole), (layout.FLOCKED, None):
+        for locked, span in (layout.RECORDS, whole), (layout.FLOCKED, None), (layout.SHM, whole):
             async with self._opened(locked, os.O_RDWR) as opened:
                 await program.lock(opened, span, is_exclusive=True, wait=False)
                 await program.read(opened, *whole)

@@ -80,6 +80,7 @@ class Choices:
         self.ttl_s = rng.choice((5.0, 5.0, 5.0, 8.0, 12.0))
         self.faults_s = rng.uniform(12, 24)
         self.pause_s = rng.choice((0.15, 0.3, 0.6))
+        self.has_jobs = rng.random() < 0.5
         self.calm = rng.choice((1, 10)) if self.has_write_back else 1
 
     def __str__(self) -> str:
@@ -187,13 +188,13 @@ class Scene:
             await (admin.workspaces.create if choices.is_workspace else admin.mkdir)(TOP)
         await admin.chown(TOP, choices.uid, choices.uid)
         files = {layout.LOG: b""}
-        for path in layout.RECORDS, layout.FLOCKED:
+        for path in layout.LOCKED:
             files[path] = b"".join(new_cells("first", layout.LOCKED_CELLS))
         for path in (*layout.DIRECTORIES[:2], "a/s", layout.FIXED, *files):
             full = f"{TOP}/{path}"
             await (admin.write_bytes(full, files[path]) if path in files else admin.mkdir(full))
             attr = await admin.chown(full, choices.uid, choices.uid)
-            if path in {layout.RECORDS, layout.FLOCKED}:
+            if path in layout.LOCKED:
                 self._record.locked[path] = attr.view, attr.inode
         await admin.mkdir(CLONES, 0o777)
         top = await admin.stat(TOP)
@@ -276,6 +277,9 @@ class Scene:
             for _ in range(self._rng.choice((1, 2, 3, 3))):
                 work = self._program(machine).work(self._routines, self._stop)
                 self._spawn(CURRENT.get(), work)
+            if self._choices.has_jobs:
+                own = layout.JOBS[(number + self._choices.files) % len(layout.JOBS)]
+                self._spawn(CURRENT.get(), self._program(machine).run_job(own, self._stop))
 
         self._spawn(Process(number), start())
         return machine

@@ -7,6 +7,7 @@ from collections import defaultdict
 from itertools import pairwise
 from math import inf
 
+from tests.simulation.whole.mounts import layout
 from tests.simulation.whole.mounts.record import Call, Cells, Client, Harm, Place, Record
 from tests.simulation.whole.mounts.reference import KnownSession, Reference, State
 
@@ -14,6 +15,8 @@ from nokv.server.shard.name_leases import GRANTED_S
 
 NOTICE_S = 0.3
 """The reference notices within this time that a client has lost its session."""
+ANSWER_S = 1.0
+"""Without a fault, a client has the result of its command within this time."""
 BACKOFF_S = 2.0
 """A client gives up when the pause before its next attempt would end after its deadline."""
 
@@ -95,8 +98,25 @@ class Facts:
         away_s = harmed_s(None, from_s - client.wait_s, to_s, *outages)
         if away_s > client.wait_s - BACKOFF_S:
             return True
-        is_fenced = client.writes_back or place in self.record.locked.values()
-        return is_fenced and bool(self.lost_sessions(client, from_s, to_s))
+        return any(
+            one_s <= to_s and self.unharmed_s(one_s, from_s) < ANSWER_S
+            for one_s in self._fenced_s(client, place)
+        )
+
+    def _fenced_s(self, client: Client, place: Place | None) -> list[float]:
+        """Return when the cluster has refused to continue locks or write-back, with good reason."""
+        locked, reference = self.record.locked, self.reference
+        places = {place, locked[layout.SHM]} if place == locked[layout.WAL] else {place}
+        return [
+            one.time_s
+            for one in reference.reclaims
+            if one.is_overtaken and one.old.client is client
+            if client.writes_back or one.place in places
+        ] + [
+            one_s
+            for one, one_s in reference.refused_batches
+            if one is client and self.lost_sessions(client, 0.0, one_s)
+        ]
 
     def unharmed_s(self, from_s: float, to_s: float) -> float:
         """Return for how much of a time there was no fault at all."""
