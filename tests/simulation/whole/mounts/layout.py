@@ -22,6 +22,8 @@ SHM, WAL = f"{FIXED}/db-shm", f"{FIXED}/db-wal"
 JOBS = (f"{RECORDS}-1", f"{RECORDS}-2", f"{FLOCKED}-1")
 """Mostly one mount locks each of these, so that it can reclaim its locks after a fault."""
 LOCKED = (RECORDS, FLOCKED, SHM, WAL, *JOBS)
+REPLACED, PATCHED = f"{FIXED}/replaced", f"{FIXED}/patched"
+"""Programs only keep these open and read them. The SDK changes them: as a whole, and in place."""
 SLOTS = ((0, 10), (10, 20), (20, 36), (36, 40))
 """The ranges that are locked, in cells."""
 LOCKED_CELLS = SLOTS[-1][1]

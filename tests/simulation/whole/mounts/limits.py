@@ -8,6 +8,8 @@ import sys
 
 from tests.simulation.whole.repeatable import PACKAGES
 
+from nokv_fuse.live import open_file_checks
+
 PAGE = 128
 SUM = 256
 BLOCK = 1024
@@ -34,6 +36,7 @@ SIZES: dict[str, object] = {
     "nokv_fuse.files.contents.APPENDED_MAX": CHUNK // 2,
     "nokv_fuse.files.read_ahead.WHOLE_BYTES": 2 * SUM,
     "nokv_fuse.files.read_ahead.PIECE_BYTES": 2 * SUM,
+    "nokv_fuse.live.open_file_checks.QUIET_ROUNDS": 2,
 }
 """They depend on each other, so each run has all of them."""
 
@@ -59,6 +62,8 @@ CHOICES: dict[str, tuple[float, ...]] = {
     "nokv_fuse.cluster.MAP_BYTES": (100,),
     "nokv_fuse.files.file.PUBLISH_S": (0.3, 1.0),
     "nokv_fuse.files.inline_files.FILES_MAX": (2,),
+    "nokv_fuse.live.open_file_checks.QUIET_NS": (3 * 10**9,),
+    "nokv_fuse.live.open_file_checks.ROUND_S": (1.0,),
     "nokv_fuse.metadata.listing.FIRST": (1, 2),
     "nokv_fuse.metadata.listing.PAGE": (2, 3),
     "nokv_fuse.metadata.listing.PAGE_PLUS": (2, 3),
@@ -92,6 +97,11 @@ def shrink(limits: dict[str, object]) -> None:
         for names in modules:
             if names.get(name) is usual[path]:
                 names[name] = value
+
+
+def follow_s() -> float:
+    """Return how soon an open file shows a change: three rounds, with a node that lags."""
+    return 3 * open_file_checks.ROUND_S + open_file_checks.STALE_MS / 1000
 
 
 def _find(path: str) -> object:

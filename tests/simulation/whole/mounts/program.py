@@ -58,6 +58,8 @@ class Descriptor:
     """It must show all that was stored by then: at the open, or at the last lock."""
     unsynced: list[Change] = field(default_factory=list)
     holds: list[Hold] = field(default_factory=list)
+    calls: list[Call] = field(default_factory=list)
+    """Its open and its close."""
 
     @property
     def key(self) -> Key:
@@ -252,16 +254,21 @@ class Program:
             opened = Descriptor(file, path, call.begun_s, self._now_s(), call.begun_s)
             if flags & os.O_TRUNC:
                 opened.unsynced.append(self._change(call, opened.key, node=file.inode.node, cut=0))
-            self._open.append(opened)
-            return opened
+            return self._opened(call, opened)
+
+    def _opened(self, call: Call, opened: Descriptor) -> Descriptor:
+        self._open.append(opened)
+        opened.calls.append(call)
+        if opened.file.flags & os.O_ACCMODE != os.O_RDONLY:
+            self._record.writers.append((call.client, opened.key, opened.calls))
+        return opened
 
     async def reopen(self, old: Descriptor, flags: int) -> Descriptor:
         """Open a file again through its descriptor. The mount may use a lookup just before."""
         with self._call("reopen", old) as call:
             file = await self._kernel.reopen(self._thread, old.file.inode, flags)
             opened = Descriptor(file, old.path, call.begun_s, self._now_s(), call.begun_s - OPEN_S)
-            self._open.append(opened)
-            return opened
+            return self._opened(call, opened)
 
     async def fstat(self, opened: Descriptor) -> None:
         with self._call("fstat", opened) as call:
@@ -278,6 +285,7 @@ class Program:
             cells += (None,) * (len(cells) < number)
             look = Look(call, opened.key, opened.current_s, start, cells, opened.file.inode.node)
             look.opened_s, look.has_appends = opened.returned_s, opened.file.is_direct
+            look.is_read = True
             self._record.looks.append(look)
 
     @contextmanager
@@ -332,6 +340,7 @@ class Program:
     async def close(self, opened: Descriptor, shared_s: float = 0.0) -> None:
         self._open.remove(opened)
         with self._call("close", opened) as call, self._syncing(call, opened, is_close=True):
+            opened.calls.append(call)
             for hold in opened.holds:
                 hold.unlock = call
             error, release = await self._kernel.close(self._thread, opened.file, shared_s)

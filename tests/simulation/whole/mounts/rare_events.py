@@ -46,6 +46,8 @@ class Event(StrEnum):
     COMPACTED = "a crowded chunk is compacted"
     PACKED = "closed files move to a pack"
     REPACKED = "the worker rewrites a pack"
+    CHANGE_FOLLOWED = "an open file must show another client's change"
+    REPLACED_UNDER_READER = "a program reads an open file that was replaced as a whole"
     SYNC_FAILED = "a sync reports lost changes"
     BATCH_COMMITTED = "write-back commits a batch"
     WRITES_RECALLED = "a change waits for a mount with write-back"

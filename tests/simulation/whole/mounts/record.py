@@ -131,6 +131,8 @@ class Look:
     """When the open of its file has returned."""
     has_appends: bool = False
     """Whether it must show what the mount has appended. The kernel cannot know where that is."""
+    is_read: bool = False
+    """Whether it has read an open file."""
 
 
 @dataclass(eq=False)
@@ -236,6 +238,8 @@ class Record:
     """Each mount whose write-back has failed, and when."""
     locked: dict[str, Key] = field(default_factory=dict)
     """The files that locks protect, by path."""
+    writers: list[tuple[Client, Key, list[Call]]] = field(default_factory=list)
+    """Each file that a mount has opened for writing, with its open and its close."""
 
     def harmed_s(self, client: Client | None, from_s: float, to_s: float, *harms: Harm) -> float:
         """Return for how much of a time such faults have affected a client; None: any."""

@@ -67,6 +67,8 @@ class State(NamedTuple):
     places: dict[Place, Cells]
     """Each file, each name, and each directory, which has no cells."""
     directories: frozenset[Key]
+    wholes: frozenset[Key] = frozenset()
+    """The files whose contents a publish or a copy has made at once."""
 
 
 @dataclass(eq=False)
@@ -338,8 +340,9 @@ class Reference:
                 else:
                     places[key] = self._cells_of(inodes[key])
         if places != self.states[-1].places:
-            now_s = self._loop.now_s
-            self.states.append(State(now_s, model.version, client, places, frozenset(directories)))
+            wholes = frozenset(one for one in places if one in inodes and _is_whole(inodes[one]))
+            state = State(self._loop.now_s, model.version, client, places, frozenset(directories))
+            self.states.append(state._replace(wholes=wholes))
             if log.isEnabledFor(logging.DEBUG):
                 _log_changes(self.states[-2].places, places)
             while self.on_change:
@@ -383,6 +386,10 @@ def _log_changes(before: dict[Place, Cells], after: dict[Place, Cells]) -> None:
             writes = groupby(show(one).partition(".")[0] for one in after.get(place, (None,)))
             runs = (f"{len(list(run))} of {write}" for write, run in writes)
             log.debug("the model has at %s: %s", place, ", ".join(runs))
+
+
+def _is_whole(inode: Inode) -> bool:
+    return bool(inode.sha256) or inode.copied == inode.generation
 
 
 def _time_of(state: State) -> float:

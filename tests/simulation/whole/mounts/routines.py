@@ -6,9 +6,9 @@ import asyncio
 import os
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
-from tests.simulation.whole.mounts import layout
+from tests.simulation.whole.mounts import layout, limits
 from tests.simulation.whole.mounts.layout import CELLS_MAX, Paths
 from tests.simulation.whole.mounts.program import Descriptor, Program
 from tests.simulation.whole.mounts.rare_events import Event, reach
@@ -155,6 +155,32 @@ class Routines:
                 await self._program.fstat(again)
             finally:
                 await self._program.close(again)
+
+    async def watch(self, stop: asyncio.Event) -> None:
+        """Keep some files open and only read them, until they must show the last changes."""
+        rng = self._rng
+        while self._goes_on(stop):
+            busy = rng.choice((layout.LOG, layout.RECORDS)), self._paths.file(), self._paths.file()
+            await asyncio.sleep(2 * rng.random())
+            with suppress(OSError):
+                async with AsyncExitStack() as stack:
+                    files = []
+                    for path in layout.REPLACED, layout.PATCHED, *busy:
+                        with suppress(FileNotFoundError):
+                            opening = self._opened(path, os.O_RDONLY)
+                            files.append(await stack.enter_async_context(opening))
+                    for _ in range(rng.randint(3, 10)):
+                        await self._read_again(files)
+                        await asyncio.sleep(1.5)
+                        if stop.is_set():
+                            await asyncio.sleep(limits.follow_s())
+                            break
+                    await self._read_again(files)
+
+    async def _read_again(self, files: list[Descriptor]) -> None:
+        for opened in files:
+            with suppress(OSError):
+                await self._program.read(opened, 0, self._rng.choice((1, WHOLE)))
 
     # ------------------------------------------------------------ names
 

@@ -19,7 +19,15 @@ from tests.simulation.whole.loop import CURRENT, Loop, Process
 from tests.simulation.whole.mounts import layout, limits, routines, sdk_client
 from tests.simulation.whole.mounts.faults import RETRY_S, Faults
 from tests.simulation.whole.mounts.guards import guard
-from tests.simulation.whole.mounts.judges import contents, errors, locks, past, progress, sdk_calls
+from tests.simulation.whole.mounts.judges import (
+    contents,
+    errors,
+    locks,
+    past,
+    progress,
+    readers,
+    sdk_calls,
+)
 from tests.simulation.whole.mounts.judges.facts import Facts
 from tests.simulation.whole.mounts.layout import CLONES, TOP, Paths
 from tests.simulation.whole.mounts.machine import (
@@ -58,7 +66,7 @@ COLLECT_S = 300.0
 LOOK_S = 0.25
 SHOWN = 3
 """Violations of each judge."""
-JUDGES = (contents, sdk_calls, locks, errors, past, progress)
+JUDGES = (contents, readers, sdk_calls, locks, errors, past, progress)
 
 log = logging.getLogger("simulation")
 
@@ -81,6 +89,7 @@ class Choices:
         self.faults_s = rng.uniform(12, 24)
         self.pause_s = rng.choice((0.15, 0.3, 0.6))
         self.has_jobs = rng.random() < 0.5
+        self.has_watchers = rng.random() < 0.4
         self.calm = rng.choice((1, 10)) if self.has_write_back else 1
 
     def __str__(self) -> str:
@@ -122,6 +131,7 @@ class Scene:
         if choices.has_write_back:  # People choose it for builds.
             self._routines["build"] = 3 * max(routines.WEIGHTS.values())
         self._calls = _swarm(sdk_client.WEIGHTS, rng)
+        self._calls["change_watched"] *= choices.has_watchers
         if choices.has_shard:  # A clone cannot leave its shard.
             del self._calls["clone"]
         self._sdk: dict[SdkClient, Process] = {}
@@ -188,7 +198,7 @@ class Scene:
             await (admin.workspaces.create if choices.is_workspace else admin.mkdir)(TOP)
         await admin.chown(TOP, choices.uid, choices.uid)
         files = {layout.LOG: b""}
-        for path in layout.LOCKED:
+        for path in (*layout.LOCKED, layout.REPLACED, layout.PATCHED):
             files[path] = b"".join(new_cells("first", layout.LOCKED_CELLS))
         for path in (*layout.DIRECTORIES[:2], "a/s", layout.FIXED, *files):
             full = f"{TOP}/{path}"
@@ -277,6 +287,8 @@ class Scene:
             for _ in range(self._rng.choice((1, 2, 3, 3))):
                 work = self._program(machine).work(self._routines, self._stop)
                 self._spawn(CURRENT.get(), work)
+            if self._choices.has_watchers:
+                self._spawn(CURRENT.get(), self._program(machine).watch(self._stop))
             if self._choices.has_jobs:
                 own = layout.JOBS[(number + self._choices.files) % len(layout.JOBS)]
                 self._spawn(CURRENT.get(), self._program(machine).run_job(own, self._stop))

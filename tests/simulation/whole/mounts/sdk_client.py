@@ -36,6 +36,7 @@ PAUSE_MAX_S = 60.0
 WEIGHTS = {
     "write": 4,
     "patch": 2,
+    "change_watched": 3,
     "append": 2,
     "truncate": 1,
     "publish": 2,
@@ -89,6 +90,11 @@ class SdkClient:
             case "patch":
                 start, length = paths.span()
                 return kind, paths.file(), start, self.cells(length)
+            case "change_watched" if rng.random() < 0.5:
+                return "write", layout.REPLACED, self.cells(paths.length()), False
+            case "change_watched":
+                start, length = paths.span()
+                return "patch", layout.PATCHED, start, self.cells(length)
             case "append":
                 return kind, rng.choice((layout.LOG, paths.file())), self.cells(rng.randint(1, 5))
             case "truncate":

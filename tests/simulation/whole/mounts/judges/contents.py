@@ -3,6 +3,7 @@
 - The cluster changes a cell only as a program has asked, once, and in the order of the requests.
 - A change is stored when its sync returns, and without one after some seconds.
 - A program sees what was stored before its open or its lock, and what its own mount has changed.
+- A file that remains open shows the changes of other clients after some seconds.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from itertools import pairwise
 from math import inf
 
 from tests.simulation.whole.mounts.judges.facts import Facts, is_name
+from tests.simulation.whole.mounts.rare_events import Event, reach
 from tests.simulation.whole.mounts.record import (
     HOLE,
     SOME,
@@ -257,9 +259,10 @@ class _Judge:
         call, facts = look.call, self._facts
         own = [one for one in self._own[call.client, look.place] if one.begun_s <= call.done_s]
         own = [one for one in own if _over_s(one) >= look.since_s]
-        since_s = min(
-            [look.since_s, *(one.begun_s for one in own if one.call.done_s > look.since_s)]
-        )
+        since_s = facts.followed_s(look) if look.is_read else look.since_s
+        since_s = min([since_s, *(one.begun_s for one in own if one.call.done_s > look.since_s)])
+        if not own and facts.tracks[look.place].changes(look.since_s, since_s) > 0:
+            reach(Event.CHANGE_FOLLOWED)
         if facts.may_lose(call.client, look.place, call.since_s, call.done_s):
             required = []
         else:

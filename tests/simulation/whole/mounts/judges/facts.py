@@ -8,7 +8,8 @@ from itertools import pairwise
 from math import inf
 
 from tests.simulation.whole.mounts import layout
-from tests.simulation.whole.mounts.record import Call, Cells, Client, Harm, Place, Record
+from tests.simulation.whole.mounts.limits import follow_s
+from tests.simulation.whole.mounts.record import Call, Cells, Client, Harm, Look, Place, Record
 from tests.simulation.whole.mounts.reference import KnownSession, Reference, State
 
 from nokv.server.shard.name_leases import GRANTED_S
@@ -33,6 +34,8 @@ class Track:
         self.values: list[Cells] = [()]
         self.known_s = [0.0]
         """From when no mount may show the value before."""
+        self.wholes_s: list[float] = []
+        """When a file was replaced as a whole."""
 
     def during(self, from_s: float, to_s: float, *, on_mount: bool = False) -> list[Cells]:
         first, end = (bisect_right(self.times_s, one) for one in (from_s, to_s))
@@ -71,6 +74,8 @@ class Facts:
             track.times_s.append(after.time_s)
             track.values.append(new)
             track.known_s.append(known_s)
+            if place in after.wholes:
+                track.wholes_s.append(after.time_s)
 
     def _answered_s(self, state: State) -> float:
         """Return when the call that took a directory's name has returned, or its leases ended."""
@@ -121,6 +126,17 @@ class Facts:
     def unharmed_s(self, from_s: float, to_s: float) -> float:
         """Return for how much of a time there was no fault at all."""
         return to_s - from_s - self.record.harmed_s(None, from_s, to_s, *Harm)
+
+    def followed_s(self, look: Look) -> float:
+        """Return the time up to which a read must show the changes, although its file was open.
+
+        It may miss the last ones before a removal, or before a replacement as a whole.
+        """
+        wholes_s = (one for one in self.tracks[look.place].wholes_s if one > look.since_s)
+        end_s = from_s = min(look.call.begun_s, self.gone_s[look.place], *wholes_s)
+        while from_s > look.since_s and (left_s := follow_s() - self.unharmed_s(from_s, end_s)) > 0:
+            from_s -= max(left_s, NOTICE_S)
+        return max(from_s, look.since_s)
 
     def has_left(self, call: Call) -> bool:
         """Return whether a directory on the paths of a call was removed by its end."""
