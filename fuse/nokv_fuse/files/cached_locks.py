@@ -22,6 +22,7 @@ from nokv.types.locks import CacheLock, LockKind, LockSet, ReturnLock
 from nokv.types.results import Result
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import File
+from nokv_fuse.files.lock_reclaims import LockReclaims
 from nokv_fuse.values import Lock
 
 RENEW_S: Final = 0.25
@@ -66,7 +67,8 @@ def _is_granted(result: Result | None) -> bool:
 class CachedLocks:
     """The cached locks of a mount. Unless noted, the caller of a method holds `File.locking`."""
 
-    def __init__(self, requests: Requests, *, is_on: bool) -> None:
+    def __init__(self, requests: Requests, reclaims: LockReclaims, *, is_on: bool) -> None:
+        self._reclaims = reclaims
         self._requests = requests
         self.is_on: Final = is_on
         self.files: Final[dict[File, _Cached]] = {}
@@ -137,6 +139,8 @@ class CachedLocks:
         finally:
             del self.files[file]
             cached.due.set()
+        if not cached.session.valid:  # a new leader keeps that session, and its lock
+            self._reclaims.release_soon(file, cached.session)
 
     async def end(self, file: File) -> None:
         """Do `give_back` for a caller that does not hold `File.locking`."""

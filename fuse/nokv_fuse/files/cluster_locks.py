@@ -62,7 +62,7 @@ class Locking:
     def __init__(
         self, requests: Requests, memory: Memory, reclaims: LockReclaims, *, caches: bool
     ) -> None:
-        self.cached: Final = CachedLocks(requests, is_on=caches)
+        self.cached: Final = CachedLocks(requests, reclaims, is_on=caches)
         self._requests = requests
         self._memory = memory
         self._reclaims = reclaims
@@ -118,21 +118,12 @@ class Locking:
             await self._lock_here(handle, file, lock, wait=wait, alone=False)
         except FAILURES as error:
             raise io_error(error) from error
+        handle.is_overtaken = False
         file.touch()
         await file.keep_locks()
         if handle.lost_lock or handle not in file.handles:  # its program was killed meanwhile
             await self.unlock(file, lock)
         handle.check_lock()
-
-    async def bind(self, handle: Handle, file: File) -> None:
-        """Treat a write like one under a lock of the current session."""
-        file.was_locked = True
-        if file.lock_session is None and not file.contents.unnamed:
-            session = await self._reclaims.session_for_log(file)
-            handle.check_lock()
-            file.lock_session = file.lock_session or session
-        file.locks.users.add(handle.number)
-        file.touch()
 
     async def name(self, file: File, directory: At, name: bytes) -> Attr:
         """Give a file its first name, and set in the cluster the locks that it has here.

@@ -83,6 +83,8 @@ class Unpublished:
         """Fields of `Attr`."""
         self.mapped: dict[int, MappedPage] = {}
         """The pages in `ranges` that come from a mapping, by number."""
+        self.page_ends: set[int] = set()
+        """Where such pages end early, because the file ended there."""
         self.clears_set_id = False
         self.changed_ns = 0
         self.is_closed = False
@@ -223,6 +225,14 @@ class Contents:
         if dirty is None or self.unnamed:
             return True
         return not dirty.is_full and (dirty.append == append or not dirty.has_body)
+
+    def extends_page(self, offset: int, length: int) -> bool:
+        """Return whether pages of a mapping must wait for a publish, because one has grown.
+
+        The base of the waiting page lacks the new part, which another machine may have written.
+        """
+        ends = self.dirty.page_ends if self.dirty is not None else ()
+        return any(offset < end < offset + length for end in ends)
 
     def write(self, offset: int, data: Data, now_ns: int) -> None:
         """Write bytes at a position."""

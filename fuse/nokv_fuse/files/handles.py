@@ -54,6 +54,9 @@ class Handle(Struct, eq=False):
     open file description locks is left."""
     lost_lock: bool = False
     """Whether one of its locks has expired. All further requests then fail."""
+    is_overtaken: bool = False
+    """Whether its file has lost a write lock. Its program may have set that through another handle,
+    so it changes nothing until it gets a lock itself."""
     is_replaced: bool | None = None
     """Whether the file lost its name because a directory above was replaced; None: unknown."""
     top: tuple[int, int] | None = None
@@ -65,9 +68,9 @@ class Handle(Struct, eq=False):
     executes: bool = False
     """Whether execve(2) has opened it."""
 
-    def check_lock(self) -> None:
+    def check_lock(self, *, writes: bool = False) -> None:
         """Raise EIO if it has lost a lock, which another machine may hold."""
-        if self.lost_lock:
+        if self.lost_lock or (writes and self.is_overtaken):
             message = "the session that held the file's locks has ended: open the file again"
             raise OSError(errno.EIO, message)
 

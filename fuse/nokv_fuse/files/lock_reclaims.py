@@ -17,12 +17,12 @@ from math import inf
 from typing import Any, Final
 
 from nokv.client.inner import Core, Session
-from nokv.errors import LockHeld, Stale
+from nokv.errors import LockHeld, ResultTooLarge, Stale
 from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.locks import HeldRange, LockKind, ReclaimLocks
 from nokv.types.values import At
 from nokv_fuse.files.file import File, Shared
-from nokv_fuse.files.handles import GUARD
+from nokv_fuse.files.handles import GUARD, Handle
 from nokv_fuse.values import FAILURES
 
 RETRY_S: Final = 0.25
@@ -98,20 +98,40 @@ class LockReclaims:
             with suppress(LockHeld, Stale):
                 await self._requests.do(ReclaimLocks(file.at, old.id))
 
-    async def session_for_log(self, file: File) -> Session:
-        """Return the current session, once it has the locks that protect a `*-wal`. Raises EIO."""
-        while True:
-            session = await self._requests.session(file.at)
-            if (lapsed := self._lapsed_database(file)) is None:
-                return session
-            await self.wait(lapsed)
+    def release_soon(self, file: File, old: Session) -> None:
+        """Do `release_rest` in the background."""
 
-    def _lapsed_database(self, file: File) -> File | None:
-        """Return the database or the `*-shm` of a `*-wal`, if its locks have lapsed."""
-        if not file.node.is_named(b"-wal"):
-            return None
-        beside = self._beside(file, b"-wal", b"", b"-shm")
-        return next((one for one in beside if one.has_lapsed), None)
+        async def release() -> None:
+            with suppress(OSError):  # then it ends with its session
+                await self.release_rest(file, old)
+
+        self._spawn(release())
+
+    # ------------------------------------------------------------ SQLite in WAL mode
+
+    async def bind_log(self, handle: Handle, file: File) -> None:
+        """Treat a change of a `*-wal` like one under the locks of its database. Raises EIO."""
+        file.was_locked = True
+        while file.lock_session is None and not file.contents.unnamed:
+            session = await self._requests.session(file.at)
+            handle.check_lock()
+            if (lapsed := self._lapsed_guard(file)) is None:
+                file.lock_session = file.lock_session or session
+            else:
+                await self.wait(lapsed)
+        file.locks.users.add(handle.number)
+        file.touch()
+
+    def _lapsed_guard(self, file: File) -> File | None:
+        """Return a file whose lapsed locks also protect this one.
+
+        A checkpoint writes to the database under the locks of `*-shm`. The log has no lock at all.
+        """
+        if file.node.is_named(b"-wal"):
+            guards = self._beside(file, b"-wal", b"-shm", b"")
+        else:
+            guards = self._beside(file, b"", b"-shm")
+        return next((one for one in guards if one.has_lapsed), None)
 
     def _beside(self, file: File, suffix: bytes, *others: bytes) -> list[File]:
         """Return the open files whose names have one of the other suffixes instead."""
@@ -166,9 +186,9 @@ class LockReclaims:
     async def _send(self, core: Core, file: File, op: ReclaimLocks) -> Session:
         """Repeat a command until it has an outcome, and return its session."""
         while True:
-            with suppress(*FAILURES):
+            with suppress(*FAILURES, ResultTooLarge):  # or the token has no room for a session
                 session = await core.session(self._requests.options.deadline_s)
-                if (lapsed := self._lapsed_database(file)) is not None:
+                if (lapsed := self._lapsed_guard(file)) is not None:
                     await self.decided(lapsed)
                     continue
                 if await core.submit(session, op, (), inf) is not None:
@@ -185,15 +205,21 @@ class LockReclaims:
             self._fence(file, getattr(error, "message", error))
 
     def _fence(self, file: File, reason: object) -> None:
-        """End the locks of a file. SQLite's log has none, so it follows its database."""
+        """End the locks of a file, and of those that they protect: see `_lapsed_guard`."""
         assert file.lock_session is not None
         _LOG.warning("the locks of %s have ended with their session: %s", file.path, reason)
         session, lost = file.lock_session, self._shared.lost_sessions
         lost[session.shard] = max(session.id, lost.get(session.shard, 0))
-        file.fence(file.locks.end())
-        for log in self._beside(file, b"-shm", b"-wal"):
-            log.locks.end()
-            log.fence({one.number for one in log.handles})
+        databases = self._beside(file, b"-shm", b"")
+        logs = self._beside(file, b"-shm", b"-wal")
+        file.fence(all_writers=any(one.write for one in file.locks.held))
+        for database in databases:
+            if database.has_lapsed:  # its own reclaim then releases its locks
+                self._start(database)
+                database.fence(all_writers=True)
+        for log in logs:
+            log.locks.users.update(one.number for one in log.handles)
+            log.fence(all_writers=True)
 
 
 def _claim(file: File, old: Session) -> ReclaimLocks:

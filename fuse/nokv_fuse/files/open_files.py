@@ -117,7 +117,10 @@ class OpenFiles:
 
     async def ready(self, number: int, *, writes: bool = False) -> tuple[Handle, File]:
         """Do `use` after a reclaim of the file's locks has ended."""
-        await self.get(number)[1].keep_locks()
+        handle, file = self.get(number)
+        if writes and file.node.is_named(b"-wal"):
+            await self.reclaims.bind_log(handle, file)
+        await file.keep_locks()
         return self.use(number, writes=writes)
 
     def use(self, number: int, *, writes: bool = False) -> tuple[Handle, File]:
@@ -126,7 +129,7 @@ class OpenFiles:
         The caller must not answer while the file `has_lapsed`.
         """
         handle, file = self.get(number)
-        handle.check_lock()
+        handle.check_lock(writes=writes)
         self.cache.used(file.node, handle.generation)
         if writes and file.locks.held and number not in file.locks.users:
             file.locks.users.add(number)

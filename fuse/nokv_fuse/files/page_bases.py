@@ -148,6 +148,8 @@ class Bases:
         """Give pages of a mapping their bases, before `dirty` gets their bytes."""
         self.is_mapped = True
         pages, epoch = pages_of(offset, len(data)), self.epoch
+        if len(data) % PAGE_BYTES:
+            dirty.page_ends.add(offset + len(data))
         is_new = not dirty.ranges.spans(offset, len(data))
         if is_new and epoch.has_only_body(pages):  # as for most pages of a single writer
             dirty.mapped.update(dict.fromkeys(pages, epoch.mapped_page(pages.start)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -147,21 +147,14 @@ class Publisher:
             Stale: the file has no name any more.
             OSError: the cluster or the object store refused the changes, or a merge failed.
         """
-        now_s = asyncio.get_running_loop().time
         for piece in self._pieces:
-            self._conflicts, self._end_s = 0, now_s() + self._options.deadline_s
+            self._conflicts = 0
+            self._end_s = asyncio.get_running_loop().time() + self._options.deadline_s
             is_published = False
             while not is_published:
                 session = await self._file.session()
-                try:
+                async with _repeatable(self._core, self._end_s):
                     is_published = await self._attempt(piece, session)
-                except SessionExpired:  # nothing was published: repeat it in the next session
-                    if now_s() >= self._end_s:
-                        raise
-                except (UploadFailed, ObjectStoreUnavailable) as error:
-                    if not may_repeat(self._core, error, self._end_s):
-                        raise
-                    await asyncio.sleep(AGAIN_S)
 
     async def _attempt(self, piece: Piece, session: Session | None) -> bool:
         """Store and send a piece. Return False if a merge has changed its bytes afterwards."""
@@ -248,6 +241,20 @@ class Publisher:
         return before != attr.generation, _attr(values[-1])
 
 
+@asynccontextmanager
+async def _repeatable(core: Core, end_s: float) -> AsyncIterator[None]:
+    """Swallow an error after which the caller should store and send its bytes again."""
+    try:
+        yield
+    except SessionExpired:  # nothing was published, and the next session can do it
+        if asyncio.get_running_loop().time() >= end_s:
+            raise
+    except (UploadFailed, ObjectStoreUnavailable) as error:
+        if not may_repeat(core, error, end_s):
+            raise
+        await asyncio.sleep(AGAIN_S)
+
+
 def may_repeat(core: Core, error: OSError, end_s: float) -> bool:
     """Return whether a failed upload is worth repeating before a time of the event loop."""
     is_down = any(isinstance(one, ObjectStoreUnavailable) for one in (error, error.__cause__))
@@ -266,19 +273,21 @@ async def publish_name(requests: Requests, contents: Contents, directory: At, na
     attr = contents.shown()
     if attr.size > EAGER_CHUNKS * CHUNK_BYTES:
         raise FileTooLarge
-    mode = attr.mode & PERMISSIONS
-    async with uploading(await requests.home(directory), requests.options) as upload:
-        await upload.upload(_blocks(contents, attr.size))
-        create = upload.op(directory, name, PublishMode.CREATE, file_mode=mode)
-        owner = SetAttr(
-            replace(directory, path=(name,)),
-            mode=mode,
-            uid=attr.uid,
-            gid=attr.gid,
-            atime_ns=attr.atime_ns,
-            mtime_ns=attr.mtime_ns,
-        )
-        return _attr(_values(checked(await upload.publish(Atomic((create, owner)))))[-1])
+    core, mode = await requests.home(directory), attr.mode & PERMISSIONS
+    owner = SetAttr(
+        replace(directory, path=(name,)),
+        mode=mode,
+        uid=attr.uid,
+        gid=attr.gid,
+        atime_ns=attr.atime_ns,
+        mtime_ns=attr.mtime_ns,
+    )
+    end_s = asyncio.get_running_loop().time() + requests.options.deadline_s
+    while True:
+        async with _repeatable(core, end_s), uploading(core, requests.options) as upload:
+            await upload.upload(_blocks(contents, attr.size))
+            create = upload.op(directory, name, PublishMode.CREATE, file_mode=mode)
+            return _attr(_values(checked(await upload.publish(Atomic((create, owner)))))[-1])
 
 
 async def _blocks(contents: Contents, size: int) -> AsyncIterator[bytes]:

@@ -234,14 +234,16 @@ def _file_rest(file: File) -> rows.FileRest:
 
 
 def _handle_row(one: Handle, *, is_whole: bool) -> rows.HandleRow:
-    has_failed = one.has_failed or one.lost_lock
+    has_failed = one.has_failed or one.lost_lock or one.is_overtaken
     row = rows.HandleRow(
         one.node, one.number, one.generation, one.reads, one.writes, has_failed, one.is_replaced
     )
     row.executes = one.executes
     if is_whole:
         errors = _failure(one.error), _failure(one.lost)
-        row.rest = rows.HandleRest(*errors, one.was_reported, one.lost_lock, one.lock_owners)
+        row.rest = rows.HandleRest(
+            *errors, one.was_reported, one.lost_lock, one.lock_owners, one.is_overtaken
+        )
     return row
 
 

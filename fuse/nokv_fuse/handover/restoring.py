@@ -165,7 +165,7 @@ class Restorer:
             if self.is_reload and (rest := one.rest) is not None:
                 handle.error, handle.lost = _error(rest.error), _error(rest.lost)
                 handle.was_reported, handle.lost_lock = rest.was_reported, rest.lost_lock
-                handle.lock_owners = rest.lock_owners
+                handle.lock_owners, handle.is_overtaken = rest.lock_owners, rest.is_overtaken
             file.handles.add(handle)
             tree.table.handles[handle.number] = handle
         tree.table.on_read_open()

@@ -175,6 +175,7 @@ class HandleRest(Plain):
     was_reported: bool
     lost_lock: bool
     lock_owners: set[int]
+    is_overtaken: bool = False
 
 
 class HandleRow(Plain, tag=6):

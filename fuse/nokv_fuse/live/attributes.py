@@ -168,7 +168,8 @@ class Attributes(Context):
             if opened is None:
                 await self.permissions.check(who, file.node, os.W_OK)
             if not file.contents.removes(changes.size):
-                await file.renew()  # it may have more bytes by now
+                # It may have more bytes. The kernel cannot drop dirty pages during this request.
+                await file.fetch_attributes()
             await file.truncate(changes.size, by=opened, clear_set_id=who.uid != 0)
             if handle is None:
                 await file.must_publish()

@@ -106,7 +106,8 @@ class OpenFileChecks:
 
     async def _update(self, core: Core, file: File, checked: _Checked, generation: int) -> None:
         """Schedule the next check of a file, and pass it a newer generation with its map."""
-        is_newer = generation > max(checked.generation, file.contents.attr.generation)
+        # After a replacement, later changes belong to the new contents.
+        is_newer = generation > file.contents.attr.generation >= checked.generation
         age_ns = self._requests.clock.wall_ns() - file.contents.attr.ctime_ns
         checked.due_round = self._round + (1 if is_newer or age_ns < QUIET_NS else QUIET_ROUNDS)
         if not is_newer or file.contents.sending is not None:  # the publish will find it

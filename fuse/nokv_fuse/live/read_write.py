@@ -105,8 +105,6 @@ class ReadWrite(StatFs):
         if file.contents.attr.flags:
             await self._check_new_flags(file, append=append)
         node, fits = file.node, True
-        if node.is_named(b"-wal"):
-            await self.locking.bind(opened, file)
         if node.name is not None:
             fits = await self.quotas.accept(n_bytes, node.name[0], lambda: self.tree.above(node))
         if not fits:  # what was written before must not be refused together with these bytes
@@ -128,7 +126,8 @@ class ReadWrite(StatFs):
             or not 0 < n_bytes <= FILE_BYTES_MAX - offset
         ):
             return False
-        if not (file.has_room(n_bytes) and self.quotas.accept_at_once(n_bytes, node.name[0])):
+        has_room = file.has_room(offset, n_bytes, mapped=mapped)
+        if not (has_room and self.quotas.accept_at_once(n_bytes, node.name[0])):
             return False
         file.keep(offset, data, append=False, clear_set_id=clear_set_id, mapped=mapped)
         return True

@@ -21,7 +21,10 @@ TICK_S: Final = 1.0
 """A running loop reads its time at least so often."""
 
 PAUSE_S: Final = 3.0
-"""A longer gap is a pause. Shorter timers are not deadlines of programs, and simply fire."""
+"""A longer gap is a pause."""
+
+SHORT_S: Final = 6.0
+"""Timers up to this delay fire at once after a pause. A session's next renewal is one of them."""
 
 
 class _Timer:
@@ -86,7 +89,7 @@ class MountLoop(uvloop.Loop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle | _Timer:
         """Call a function after a delay, which counts like `time`."""
-        if delay <= PAUSE_S:
+        if delay <= SHORT_S:
             return super().call_later(delay, callback, *args, context=context)
         return _Timer(self, self.time() + delay, partial(callback, *args), context)
 

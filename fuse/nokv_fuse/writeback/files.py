@@ -13,6 +13,7 @@ from typing import Final
 from nokv.objects.interface import Data
 from nokv.types.values import ACCESS_LIST
 from nokv_fuse.files.file import File
+from nokv_fuse.files.handles import Handle
 from nokv_fuse.live.open_create import ACCESS
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import UNCHANGED, Changes, Entry, Opened, Who, os_error
@@ -71,8 +72,7 @@ class OverlayFiles(OverlayReads):
         opened.check_write()
         overlay = journal.changeable(len(data))
         inode = self.inode(overlay, node)
-        if node.is_named(b"-wal") and handle not in file.locks.users:
-            raise MustWait(partial(self.live.locking.bind, opened, file))
+        self._need_bound(opened, file)
         size = inode.attr.size
         end = (size if append else offset) + len(data)
         self._written(overlay, inode, max(size, end), clear_set_id=clear_set_id)
@@ -84,6 +84,11 @@ class OverlayFiles(OverlayReads):
         self.cache.outdated(node)
         journal.note_change()
         return len(data)
+
+    def _need_bound(self, opened: Handle, file: File) -> None:
+        """Raise MustWait before a handle's first change of a `*-wal`."""
+        if file.node.is_named(b"-wal") and opened.number not in file.locks.users:
+            raise MustWait(partial(self.table.reclaims.bind_log, opened, file))
 
     def _written(self, overlay: Overlay, inode: Inode, size: int, *, clear_set_id: bool) -> None:
         mode = inode.attr.mode
@@ -128,7 +133,9 @@ class OverlayFiles(OverlayReads):
             return self.getattr(who, node, handle)
         found, size = self._named(node), changes.size
         if handle is not None:
-            self.table.use(handle, writes=size is not None)
+            opened, file = self.table.use(handle, writes=size is not None)
+            if size is not None:
+                self._need_bound(opened, file)
         overlay = self.journal.changeable()
         inode, caller = self.reached(overlay, found), self.caller(who, found, changes.gid)
         overlay.check_changes(caller, inode, changes)

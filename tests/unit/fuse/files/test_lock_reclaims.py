@@ -10,9 +10,10 @@ from tests.unit.client.loopback import Cluster, cluster
 from tests.unit.fuse.calls import ROOT, make, write
 from tests.unit.fuse.files.test_cluster_locks import FLOCK, SHARED, WHOLE, open_, queued, run
 
-from nokv.errors import LockHeld, NotReady
+from nokv.errors import LockHeld, NotReady, ResultTooLarge
 from nokv.types.locks import ReclaimLocks, SetLock, Unlock
 from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.values import Changes
 
 pytestmark = pytest.mark.allow_logs(
     "session .* has ended", "the locks of .* have ended", "changes of .* were lost"
@@ -233,3 +234,87 @@ def test_released_nodes_end_the_locks_with_the_session() -> None:
             await fs.close()
 
     asyncio.run(main())
+
+
+def test_a_database_follows_its_shared_memory() -> None:
+    """A checkpoint has only a read lock on the database."""
+
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        (_, database), (_, memory) = await make(here, b"db"), await make(here, b"db-shm")
+        await here.lock(database, SHARED, wait=False)
+        await here.lock(memory, WHOLE, wait=False)
+        cluster.expire(here.requests.core.session_now.id)
+        other = await open_(there, b"db")
+        await there.lock(other, SHARED, wait=False)
+        await there.lock(await open_(there, b"db-shm"), WHOLE, wait=False)
+        lapse(cluster, here)
+        with pytest.raises(OSError, match=EIO):
+            await write(here, database, 0, b"old page")
+        await there.lock(other, WHOLE, wait=True)
+
+    run(test)
+
+
+@pytest.mark.parametrize("change", ["truncate", "grow"])
+def test_an_overtaken_holder_cannot_resize_its_log(change: str) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        (entry, log), (_, memory) = await make(here, b"db-wal"), await make(here, b"db-shm")
+        await here.lock(memory, WHOLE, wait=False)
+        cluster.expire(here.requests.core.session_now.id)
+        await there.lock(await open_(there, b"db-shm"), WHOLE, wait=False)
+        lapse(cluster, here)
+        changes = {
+            "truncate": lambda: here.setattr(ROOT, entry.node, Changes(size=0), log),
+            "grow": lambda: here.fallocate(log, 0, 0, 10),
+        }
+        with pytest.raises(OSError, match=EIO):
+            await changes[change]()
+
+    run(test)
+
+
+def test_another_descriptor_of_an_overtaken_holder_needs_a_new_lock() -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        _, holder = await make(here, b"f")
+        second, other = await open_(here, b"f"), await open_(there, b"f")
+        await here.lock(holder, FLOCK, wait=False)
+        cluster.expire(here.requests.core.session_now.id)
+        await there.lock(other, FLOCK, wait=False)
+        await there.unlock(other, FLOCK)
+        lapse(cluster, here)
+        with pytest.raises(OSError, match=EIO):
+            await write(here, second, 0, b"late")
+        await here.lock(second, WHOLE, wait=False)
+        await write(here, second, 0, b"in turn")
+        await here.fsync(second)
+
+    run(test)
+
+
+def test_an_idle_cached_lock_is_returned_after_the_lapse() -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        _, handle = await make(here, b"f")
+        for _ in range(3):
+            await here.lock(handle, WHOLE, wait=False)
+            await here.unlock(handle, WHOLE)
+        assert here.locking.cached.files
+        lapse(cluster, here, expires=False)
+        await there.lock(await open_(there, b"f"), WHOLE, wait=False)
+
+    run(test, caches_locks=True)
+
+
+def test_a_reclaim_waits_until_the_token_has_room_for_a_session(monkeypatch) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, _: LiveFilesystem) -> None:
+        async def refuse_once(*_: object) -> None:
+            monkeypatch.undo()
+            raise ResultTooLarge
+
+        _, holder = await make(here, b"f")
+        await here.lock(holder, FLOCK, wait=False)
+        monkeypatch.setattr(here.requests.core, "_open_session", refuse_once)
+        lapse(cluster, here, expires=False)
+        await here.mkdir(ROOT, 1, b"d", 0o755, 0)
+        await here.fsync(holder)
+
+    run(test)

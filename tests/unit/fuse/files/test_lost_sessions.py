@@ -133,3 +133,18 @@ def test_a_file_without_a_name_outlives_its_session_as_long_as_its_objects() -> 
             await fs.read(handle, 40 * len(DATA), 9)
 
     run(test)
+
+
+def test_the_link_of_a_temporary_file_is_repeated_in_the_next_session() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        entry, opened = await fs.create_unnamed(ROOT, 1, 0o644, 0, os.O_RDWR)
+        await write(fs, opened.handle, 0, DATA)
+        gate = cluster.store.hold("put")
+        linking = asyncio.ensure_future(fs.link(ROOT, entry.node, 1, b"f"))
+        await gate.reached.wait()
+        cluster.expire(await client.session_id())
+        gate.release()
+        await linking
+        assert await client.read_bytes("/f") == DATA
+
+    run(test)

@@ -18,7 +18,7 @@ from nokv_fuse.files import page_bases
 from nokv_fuse.files.page_merge import merged
 from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.values import PAGE_BYTES
+from nokv_fuse.values import PAGE_BYTES, Changes
 
 PAGES = 6
 
@@ -221,3 +221,33 @@ def test_writers_of_different_pages_store_their_bytes_once() -> None:
         assert sent[0].upload == sent[1].upload != 0
 
     assert run(test).count(b"x") == PAGES
+
+
+def test_a_truncation_does_not_wait_for_dirty_pages() -> None:
+    """The kernel holds back the WRITEs of mappings until it has the reply."""
+
+    async def test(_, one: Machine, other: Machine) -> None:
+        await one.store(0, b"a")
+        await other.store(1, b"b")
+        await other.msync()
+        async with one.locks[0]:
+            await one.fs.setattr(ROOT, one.node, Changes(size=9 * PAGE_BYTES), one.handle)
+        await one.msync()
+
+    assert run(test)[:2] == b"ab"
+
+
+def test_a_last_page_that_another_machine_extends_gets_a_new_base() -> None:
+    async def test(_, one: Machine, other: Machine) -> None:
+        await one.store(0, b"a")
+        await one.write_back(0, waits=True)
+        await other.pwrite(4, b"1111")
+        await other.msync()
+        await one.fs.table.files[one.node].fetch_attributes()
+        await asyncio.gather(*one.drops)
+        await one.store(1, b"a")
+        await other.pwrite(4, b"2222")
+        await other.msync()
+        await one.msync()
+
+    assert run(test, first=b"....") == b"aa..2222"

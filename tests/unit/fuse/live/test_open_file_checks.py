@@ -128,3 +128,21 @@ def test_a_quiet_file_is_checked_rarely(monkeypatch) -> None:
         assert await s.here.read(handle, 0, 9) == b"new"
 
     run(test)
+
+
+@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.parametrize("later", ["change", "lapse"])
+def test_a_replaced_file_remains_under_a_read_lock_whatever_follows(later: str) -> None:
+    async def test(s: Scene) -> None:
+        handle = await s.add("f")
+        await s.here.lock(handle, Lock(LockKind.FLOCK, 1, write=False), wait=False)
+        await s.sdk.write_bytes("/f", b"whole")
+        await s.rounds(2)
+        if later == "change":
+            await s.change("f")
+            await s.rounds(2)
+        else:
+            s.here.requests.core.session_now._lapsed = True
+        assert await s.here.read(handle, 0, 9) == b"old"
+
+    run(test)

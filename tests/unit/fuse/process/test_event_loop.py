@@ -14,6 +14,7 @@ from nokv_fuse.process import event_loop
 def _short_pauses(monkeypatch) -> None:
     monkeypatch.setattr(event_loop, "TICK_S", 0.01)
     monkeypatch.setattr(event_loop, "PAUSE_S", 0.1)
+    monkeypatch.setattr(event_loop, "SHORT_S", 0.1)
 
 
 def test_a_deadline_outlasts_a_pause() -> None:
