@@ -208,7 +208,7 @@ def end_locks(step: Step, session: int) -> None:
     """End the locks of a session. If the leader expires it, they can be reclaimed."""
     tables = step.state.locks
     if step.session is None and step.state.format >= RECLAIM_FORMAT:
-        for key in {place[:2] for place, table in tables.items() if table.count(session)}:
+        for key in sorted({place[:2] for place, table in tables.items() if table.count(session)}):
             records, flocks = (tables.get((*key, kind), Table()).copy() for kind in LockKind)
             step.state.lost_locks[session, key] = Lost((records, flocks))
     for place, table in tables.items():
