@@ -13,7 +13,7 @@ permissions:
 jobs:
   quick:
     if: github.event_name == 'pull_request'
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 20
     env:
       SECONDS_OF_FAULTS: 120
@@ -32,7 +32,7 @@ jobs:
 
   plan:
     if: github.event_name != 'pull_request'
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 10
     outputs:
       runs: ${{ steps.matrix.outputs.runs }}
@@ -47,7 +47,7 @@ jobs:
 
   nightly:
     needs: plan
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false

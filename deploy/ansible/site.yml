@@ -25,6 +25,14 @@
       ansible.builtin.import_tasks: tasks/check_nodes.yml
       run_once: true
 
+- name: Protect against automatic restarts
+  hosts: nokv_nodes:nokv_compute
+  gather_facts: false
+  become: true
+  tasks:
+    - name: Configure needrestart
+      ansible.builtin.import_tasks: tasks/needrestart.yml
+
 - name: Create the cluster, and renew the certificates of its nodes
   hosts: nokv_nodes
   gather_facts: false

@@ -1,7 +1,8 @@
 - name: Require nginx
   ansible.builtin.shell: |
-    test -e /usr/sbin/nginx -a -e /usr/lib/nginx/modules/ngx_http_js_module.so ||
-      { echo "A shared cache needs: apt install nginx libnginx-mod-http-js" >&2; exit 1; }
+    module=nginx/modules/ngx_http_js_module.so
+    test -e /usr/sbin/nginx && test -e /usr/lib/$module -o -e /usr/lib64/$module ||
+      { echo "A shared cache needs nginx with njs: see docs/guides/shared-cache.md" >&2; exit 1; }
   changed_when: false
 
 - name: Create the user of the cache

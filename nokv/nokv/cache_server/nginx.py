@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import resource
 import shutil
 import signal
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,7 +18,16 @@ from typing import Final, NamedTuple
 from nokv.errors import ConfigError
 from nokv.types.limits import BLOCK_BYTES
 
-MODULE: Final = Path("/usr/lib/nginx/modules/ngx_http_js_module.so")
+MODULES: Final = tuple(
+    Path(f"/usr/{folder}/nginx/modules/ngx_http_js_module.so") for folder in ("lib", "lib64")
+)
+"""The places of njs on Debian and Ubuntu, and on RHEL and Amazon Linux."""
+VERSION_MIN: Final = (1, 19, 1)
+"""The first nginx with `min_free`."""
+INSTALL: Final = (
+    "apt install nginx libnginx-mod-http-js; elsewhere, install nginx and nginx-module-njs"
+    " from nginx.org"
+)
 FILES_MAX: Final = 65_536
 INDEX_SHARE: Final = 1000
 """An entry of the index has 128 bytes, so this is enough for objects of 128 KB."""
@@ -41,12 +52,25 @@ class _Template(Template):
 
 
 def find_nginx() -> str:
-    """Return the path of Debian's nginx. Raises ConfigError with the missing packages."""
+    """Return the path of the system's nginx. Raises ConfigError if it cannot serve a cache."""
     program = shutil.which("nginx", path="/usr/sbin")
-    found = {"nginx": program, "libnginx-mod-http-js": MODULE.exists()}
-    if missing := " ".join(name for name, is_there in found.items() if not is_there):
-        raise ConfigError(f"a shared cache needs: {missing}", hint=f"apt install {missing}")
-    return str(program)
+    if program is None:
+        raise ConfigError("a shared cache needs nginx", hint=INSTALL)
+    _find_module()
+    text = subprocess.run([program, "-v"], capture_output=True, text=True, check=False).stderr
+    version = re.search(r"/(\d+)\.(\d+)\.(\d+)", text)
+    if version and tuple(map(int, version.groups())) < VERSION_MIN:
+        wanted = ".".join(map(str, VERSION_MIN))
+        message = f"a shared cache needs nginx {wanted} or newer, got {version[0][1:]}"
+        raise ConfigError(message, hint="install nginx and nginx-module-njs from nginx.org")
+    return program
+
+
+def _find_module() -> Path:
+    for path in MODULES:
+        if path.exists():
+            return path
+    raise ConfigError("a shared cache needs nginx's module njs", hint=INSTALL)
 
 
 def write_access(settings: Settings, volume: str, key: bytes) -> None:
@@ -68,7 +92,7 @@ def _configure(settings: Settings) -> None:
     _write(
         settings,
         "nginx.conf",
-        module=MODULE,
+        module=_find_module(),
         user="" if os.geteuid() else "user root;",  # nobody could not enter the folder
         workers=len(os.sched_getaffinity(0)),
         files=files,

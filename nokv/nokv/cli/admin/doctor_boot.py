@@ -24,7 +24,10 @@ NODE: Final = "nokv.service"
 MOUNT: Final = "nokv-mount@.service"
 JOBS: Final = "remote-fs.target"
 RELOAD: Final = "systemctl daemon-reload"
+NO_RESTARTS: Final = "$nrconf{override_rc}{qr(^nokv(-mount@|[.]service))} = 0;"
+"""The line of needrestart's settings that the playbook writes."""
 ANSWER_S: Final = 10.0
+NO_ANSWER: Final = f"no answer within {ANSWER_S:g} s"
 
 
 def _environment() -> Path:
@@ -104,6 +107,20 @@ def _missing_options(line: Line, *, has_node: bool) -> list[str]:
     return [option for option, is_wanted in wanted.items() if is_wanted and option not in given]
 
 
+def automatic_restarts() -> Iterator[Finding]:
+    """Check that needrestart leaves the services of a node and of mounts alone."""
+    folder = ROOT / "etc/needrestart"
+    if not (_units(NODE, "nokv-mount@*.service") and (ROOT / "usr/sbin/needrestart").exists()):
+        return
+    settings = map(_text, (folder / "needrestart.conf", *folder.glob("conf.d/*.conf")))
+    if any(re.search(r"(?m)^[^#\n]*nokv", one) for one in settings):
+        yield Finding("ok", "needrestart", "it has a rule for NoKV")
+    else:
+        text = "an automatic update can end the jobs on a mount, and restart several nodes at once"
+        advice = f"run: echo '{NO_RESTARTS}' | sudo tee {folder}/conf.d/nokv.conf"
+        yield Finding("warning", "needrestart", text, advice)
+
+
 def running_mounts() -> Iterator[Finding]:
     """Check that root can list the mounts of fstab and of the enabled services."""
     from nokv.mounts import find_mount, real_path
@@ -115,6 +132,8 @@ def running_mounts() -> Iterator[Finding]:
     for place in places if sys.platform == "linux" and not os.geteuid() else ():
         if find_mount(real_path(place)) and (error := _listing_error(place)):
             advice = "mount it again; with a new certificate, nokv mount --reload is enough"
+            if error == NO_ANSWER:
+                advice = f"it continues when the cluster answers; see: nokv stats {quoted(place)}"
             yield Finding("failure", f"mount {place}", error, advice)
 
 
@@ -126,7 +145,7 @@ def _listing_error(place: str) -> str:
         return os.fsdecode(process.communicate(timeout=ANSWER_S)[1]).rpartition(": ")[2].strip()
     except subprocess.TimeoutExpired:
         process.kill()
-        return f"no answer within {ANSWER_S:g} s"
+        return NO_ANSWER
 
 
 def certificates() -> Iterator[Finding]:

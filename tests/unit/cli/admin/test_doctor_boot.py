@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -99,3 +100,21 @@ def test_certificates_that_only_files_name(put, tmp_path, monkeypatch):
     put("etc/fstab", "".join(f"a:1 /m nokv environment={tmp_path}/{n}\n" for n in ("past", "good")))
     warned = {Path(one.subject).stem for one in doctor_boot.certificates()}
     assert warned == {"ca", "s3", "client-soon", "client-past"}
+
+
+def test_needrestart_needs_the_rule_of_the_playbook(put, tmp_path):
+    put(f"{UNITS}/nokv-mount@.service", OLD_UNIT)
+    assert not list(doctor_boot.automatic_restarts())
+    put("usr/sbin/needrestart", "program")
+    put("etc/needrestart/conf.d/other.conf", "# nokv\n")
+    (found,) = doctor_boot.automatic_restarts()
+    assert found.level == "warning"
+    subprocess.run(found.advice.removeprefix("run: ").replace("sudo ", ""), shell=True, check=True)
+    assert [one.level for one in doctor_boot.automatic_restarts()] == ["ok"]
+    written = (tmp_path / "etc/needrestart/conf.d/nokv.conf").read_text().strip()
+    assert written in (source.ROOT / "deploy/ansible/tasks/needrestart.yml").read_text()
+
+
+def test_the_units_need_no_specifier_of_systemd_251():
+    for path in (source.ROOT / "deploy").rglob("*.service*"):
+        assert "%d" not in path.read_text(), path
