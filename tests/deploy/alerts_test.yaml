@@ -14,6 +14,9 @@ tests:
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a"}', values: 3e9x180}
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 0x180}
+      - {series: 'nokv_raft_commit_seconds_count{job="nokv", instance="a"}', values: 0+10x180}
+      - {series: 'nokv_raft_commit_seconds_sum{job="nokv", instance="a"}', values: 0x174 90x5}
+      - {series: 'nokv_mount_store_failures_total{job="nokv", instance="m"}', values: 0+5x180}
       - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 2x180}
       - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 0x150 1x29}
@@ -93,6 +96,17 @@ tests:
           - {labels: '{alertname="NoKVMountLostChanges"}', value: 1}
           - {labels: '{alertname="NoKVVolumeDown"}', value: 1}
 
+  - name: only a mount notices that the bucket has failed two minutes ago
+    interval: 15s
+    input_series:
+      - {series: 'nokv_raft_leader{job="nokv", instance="a"}', values: 1x30}
+      - {series: 'nokv_mount_store_failures_total{job="nokv", instance="m"}', values: 0x19 3+3x12}
+      - {series: 'nokv_mount_oldest_request_seconds{job="nokv", instance="m"}', values: 0x19 15+15x12}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="NoKVBucketDown"}', value: 1}]
+
   - name: every fault at once
     interval: 1m
     input_series:
@@ -107,6 +121,8 @@ tests:
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a", shard="1"}', values: 4e8x90}
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 1x90}
+      - {series: 'nokv_raft_commit_seconds_count{job="nokv", instance="a"}', values: 0+60x90}
+      - {series: 'nokv_raft_commit_seconds_sum{job="nokv", instance="a"}', values: 0+60x90}
       - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 0+60x90}
       - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x90}
@@ -143,6 +159,8 @@ tests:
           - {labels: '{alertname="NoKVNodeNotReady"}', value: 1}
           - {labels: '{alertname="NoKVNodeMissing"}', value: 1}
           - {labels: '{alertname="NoKVNodeLags"}', value: 1}
+          - {labels: '{alertname="NoKVBucketDown"}', value: 1}
+          - {labels: '{alertname="NoKVCommitsSlow"}', value: 1}
           - {labels: '{alertname="NoKVDiskLow"}', value: 1}
           - {labels: '{alertname="NoKVDiskFull"}', value: 1}
           - {labels: '{alertname="NoKVBucketFailing"}', value: 1}

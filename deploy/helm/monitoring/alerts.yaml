@@ -87,6 +87,30 @@ groups:
           summary: "{{ $labels.instance }} cannot use the object store."
           runbook_url: docs/guides/operations/alerts.md#nokvbucketfailing
 
+      # Nodes retry for a minute before they report a failure. An idle one may not notice it, so mounts count too.
+      - alert: NoKVBucketDown
+        expr: >-
+          max by (job) (nokv_bucket_failing{job=~".*nokv.*"} == 1
+          and on (job, instance, shard) nokv_raft_leader{job=~".*nokv.*"} == 1)
+          or max by (job) (increase(nokv_mount_store_failures_total{job=~".*nokv.*"}[2m]) > 1
+          and nokv_mount_oldest_request_seconds{job=~".*nokv.*"} > 60)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The object store of {{ $labels.job }} fails, and programs wait for it.
+          runbook_url: docs/guides/operations/alerts.md#nokvbucketfailing
+
+      # The slow commits of a failover leave the window before the alert fires.
+      - alert: NoKVCommitsSlow
+        expr: >-
+          max by (job, shard) (rate(nokv_raft_commit_seconds_sum{job=~".*nokv.*"}[3m])
+          / rate(nokv_raft_commit_seconds_count{job=~".*nokv.*"}[3m])) > 0.5
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A commit of {{ $labels.job }} takes {{ humanizeDuration $value }}.
+          runbook_url: docs/guides/operations/alerts.md#nokvcommitsslow
+
       - alert: NoKVBackupBehind
         expr: >-
           (max by (job) (nokv_backup_lag_seconds{job=~".*nokv.*"})

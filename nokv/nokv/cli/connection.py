@@ -51,12 +51,13 @@ PLACED_SHOWN: Final = 5
 """Placed directories that a warning names."""
 
 
-def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
+def find_cluster(options: argparse.Namespace, *, with_members: bool = False) -> tuple[str, str]:
     """Return the addresses of the cluster to use and its id; an empty id accepts any cluster.
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the present
     mount, the cluster started by `nokv up`, for a command with --config the node of ./node.toml,
     and this machine's node. The process then uses that node's certificate: see `use_certificate`.
+    `with_members`: if that node is stopped, add the other members.
 
     Raises:
         ConfigError: no cluster is named.
@@ -79,12 +80,25 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
         deployed.use_bucket_keys(settings)
         options.node_token = node_token(config)
         if not named:
-            return config.rpc.address, ""
+            return cluster_around(config) if with_members else (config.rpc.address, "")
     if named:
         _refuse_stopped(named)
         return named, getattr(options, "cluster_id", "")
     local = default_cluster.find_running()
     return local.addresses, local.cluster_id
+
+
+def cluster_around(config: NodeConfig) -> tuple[str, str]:
+    """Return a node's address and no id, or for a stopped node, the first members and their id."""
+    from nokv.server.datadir import read_identity
+
+    data_dir = Path(config.data_dir)
+    with contextlib.suppress(NokvError, OSError):
+        if not default_cluster.is_locked(data_dir / "lock"):
+            identity = read_identity(data_dir)
+            others = [one.rpc for one in identity.cluster.members if one.node != identity.node]
+            return ",".join(dict.fromkeys([config.rpc.address, *others])), identity.cluster.cluster
+    return config.rpc.address, ""
 
 
 def use_certificate(tls: TlsConfig) -> None:

@@ -3,6 +3,7 @@
 node.json       the node's identity, written last: without it the directory is not initialised.
                 Called `node.json.restoring` during a restore
 lock            locked with flock(2) by the running shard process, or by a restore
+last-failure    why the node has last failed, until it stops in order
 shard-0/log     the replicated log
 shard-0/state   the LMDB environment
 shard-0/damage.json   the last damage to that state, if there was any

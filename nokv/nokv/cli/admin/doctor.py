@@ -14,7 +14,7 @@ from nokv import default_cluster
 from nokv.cli import deployed, output
 from nokv.cli.admin.up_down import add_kms_key, add_store, new_store
 from nokv.cli.arguments import add_cluster, add_flag
-from nokv.cli.connection import admin_secret, node_token, use_certificate
+from nokv.cli.connection import admin_secret, cluster_around, node_token, use_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import NokvError, UsageError
 
@@ -128,13 +128,15 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
     for finding in (
         *doctor_boot.order(),
         *doctor_boot.certificates(),
-        *doctor_boot.running_mounts(),
+        *doctor_boot.automatic_restarts(),
     ):
         on_finding(finding)
     if deployed.is_unnamed(options):
         doctor_boot.use_cluster_of_mounts()
     if config is not None:
         use_certificate(config.tls)
+        for finding in doctor_local.node_process(Path(config.data_dir)):
+            on_finding(finding)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
         every_ms, own = (config.backup.every_ms, _cluster_id(config)) if config else (0, "")
@@ -144,6 +146,8 @@ def _check_installation(options: argparse.Namespace, on_finding: Callable[[Findi
         _check_default_cluster(on_finding)
     elif config is not None:
         _check_cluster_of(config, on_finding)
+    for finding in doctor_boot.running_mounts():  # after the cluster, for which they may wait
+        on_finding(finding)
     if config is not None and config.tls.enabled:
         _check_clients(options.config, config, on_finding)
     if options.production and config is not None:
@@ -183,16 +187,18 @@ def _cluster_id(config: NodeConfig) -> str:
 
 
 def _check_cluster_of(config: NodeConfig, on_finding: Callable[[Finding], None]) -> None:
-    """Check the cluster of a node, if the node runs."""
+    """Check the cluster of a node, unless the node has never run."""
     from nokv.cli.admin import doctor_cluster
-    from nokv.cli.admin.doctor_local import Finding
+    from nokv.cli.admin.doctor_local import Finding, has_run
 
-    if not default_cluster.is_locked(Path(config.data_dir) / "lock"):
+    data_dir = Path(config.data_dir)
+    if not (default_cluster.is_locked(data_dir / "lock") or has_run(data_dir)):
         advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
         on_finding(Finding("ok", "cluster", "not checked: this node does not run", advice))
-    else:
-        every_ms, token = config.backup.every_ms, node_token(config)
-        doctor_cluster.run(config.rpc.address, on_finding, backup_every_ms=every_ms, token=token)
+        return
+    addresses, own = cluster_around(config)
+    every_ms, token = config.backup.every_ms, node_token(config)
+    doctor_cluster.run(addresses, on_finding, cluster_id=own, backup_every_ms=every_ms, token=token)
 
 
 def _check_default_cluster(on_finding: Callable[[Finding], None]) -> None:

@@ -41,6 +41,9 @@ SKEW_NS_MAX: Final = 2_000_000_000
 """A larger difference makes file times wrong. At 10 s the leader clamps the times."""
 LAG_ENTRIES_MAX: Final = 10_000
 FREE_BYTES_MIN: Final = 1 << 30
+SLOW_READ_S: Final = 0.4
+SLOW_READS: Final = 3
+"""The cluster is slow if so many reads in a row take SLOW_READ_S."""
 PROBE: Final = "doctor/probe"
 NEW_S: Final = 10.0
 """How long a new cluster may take to create its bucket and mark it."""
@@ -91,11 +94,13 @@ async def _run(
                 advice = "if its node was removed, take it out of NOKV_CLUSTER or --cluster"
                 on_finding(Finding("warning", f"address {one.address}", text, advice))
         seen = answered
-    for one in seen:
-        on_finding(_node(one))
+    findings = [_node(one) for one in seen]
+    if answered:  # without a majority, that is the cause of the nodes' troubles
+        findings.insert(len(findings) if has_quorum(seen) else 0, _quorum(seen))
+    for finding in findings:
+        on_finding(finding)
     if not answered:
         return
-    on_finding(_quorum(seen))
     serving = [0]
     try:
         for shard, found in (await look_at_others(seen, cluster_id, token)).items():
@@ -165,12 +170,18 @@ def _quorum(seen: list[NodeStatus], subject: str = "quorum") -> Finding:
                 return Finding("warning", subject, f"{text}; two voters survive no failure", advice)
             return Finding("ok", subject, f"{text} and reaches all others")
     silent = {one.address for one in seen if one.status is None}
+    found = [one.status for one in seen if one.status is not None]
+    voters = {member.node for one in found for member in one.members if member.voter}
+    missing = sorted(voters - {one.node for one in found})
+    is_new = all(one.hello is None or one.hello.volume is None for one in seen)
+    if missing and 2 * len(missing) >= len(voters) and not is_new:
+        text = f"a majority is missing: no answer from node {', '.join(map(str, missing))}"
+        return Finding("failure", subject, text, "on their machines, run: systemctl start nokv")
     for status in (one.status for one in seen if one.status is not None):
         if status.leader_address in silent:
             text = f"the nodes follow node {status.leader}, which does not answer"
             advice = "unless it has just stopped, correct its address: [members] in node.toml"
             return Finding("failure", subject, f"{text} at {status.leader_address}", advice)
-    is_new = all(one.hello is None or one.hello.volume is None for one in seen)
     needed = "all nodes, which must meet once" if is_new else "a majority of the nodes"
     advice = f"start {needed}, and check that their peer ports are reachable"
     return Finding("failure", subject, "no node leads", advice)
@@ -270,13 +281,7 @@ async def _round_trips(
             if (own := await fs.tokens.own()) is not None:
                 await _with_token(fs, own, on_finding)
                 return
-            started_s = time.perf_counter()
-            counts = await fs.core.read(
-                GetUsage(At()), UsageReply
-            )  # other shards have their own finding
-            took_ms = (time.perf_counter() - started_s) * 1e3
-            text = f"a linearizable read took {took_ms:.1f} ms; {counts.entries} entries, "
-            on_finding(Finding("ok", "read", f"{text}{output.size(counts.bytes)}"))
+            on_finding(await _read(fs))
             started_s = time.perf_counter()
             await fs.session_id()
             took_ms = (time.perf_counter() - started_s) * 1e3
@@ -301,6 +306,21 @@ async def _round_trips(
                 on_finding(finding)
     except NokvError as error:
         on_finding(Finding("failure", "cluster", error.message, error.hint))
+
+
+async def _read(fs: AsyncClient) -> Finding:
+    """Time a read of shard 0. It needs no disk, so a slow one shows a busy leader or network."""
+    times_s: list[float] = []
+    while len(times_s) < SLOW_READS and min(times_s, default=SLOW_READ_S) >= SLOW_READ_S:
+        started_s = time.perf_counter()
+        counts = await fs.core.read(GetUsage(At()), UsageReply)
+        times_s.append(time.perf_counter() - started_s)
+    text = f"a linearizable read took {min(times_s) * 1e3:.1f} ms"
+    if min(times_s) >= SLOW_READ_S:
+        text += ", so the leader lacks processor time, or the network is slow"
+        advice = "run top on the leader's machine, and find busy clients: nokv status --clients"
+        return Finding("failure", "read", text, advice)
+    return Finding("ok", "read", f"{text}; {counts.entries} entries, {output.size(counts.bytes)}")
 
 
 async def _defaults(fs: AsyncClient, on_finding: OnFinding) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import importlib.util
 import os
 import resource
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from nokv._guard import install_hint
 from nokv.cli import output
 from nokv.default_cluster import is_locked
-from nokv.errors import ConfigError, DataDirectoryError, NokvError
+from nokv.errors import ConfigError, DataDirectoryError, NokvError, quoted
 
 if TYPE_CHECKING:
     from nokv.server.config import NodeConfig
@@ -33,6 +34,9 @@ SYNC_SLOW_S: Final = 0.005
 """Slower disks delay every commit noticeably."""
 SYNC_NONE_S: Final = 0.000_008
 """A faster sync cannot have reached a disk."""
+
+RESTARTING_S: Final = 10.0
+"""A node that runs so soon after a failure may be in a loop of restarts."""
 
 SERVER_PACKAGES: Final = ("lmdb", "pysyncobj", "crc32c", "cryptography", "uvloop")
 CLIENT_PACKAGES: Final = ("msgspec", "xxhash", "obstore", "botocore", "rich")
@@ -102,6 +106,33 @@ def _packages(side: str, names: tuple[str, ...], advice: str, level: str) -> Fin
     return Finding(level, f"{side} packages", f"missing: {', '.join(missing)}", advice)
 
 
+# ---------------------------------------------------------------- the node's process
+
+
+def has_run(data_dir: Path) -> bool:
+    """Return whether a node has ever started. Before that, it is no fault that it does not run."""
+    from nokv.server.datadir import state_path
+
+    return state_path(data_dir).exists()
+
+
+def node_process(data_dir: Path) -> Iterator[Finding]:
+    """Report a node that has stopped, or that its service keeps restarting."""
+    from nokv.server import last_failure
+
+    try:
+        failure, is_running = last_failure.read(data_dir), is_locked(data_dir / "lock")
+    except PermissionError:  # the check of the configuration reports it
+        return
+    age_s = max(0.0, time.time() - failure.time_s) if failure else 0.0
+    if failure is not None and (age_s < RESTARTING_S or not is_running):
+        text = f"it failed {output.duration(age_s)} ago: {output.shown(failure.text)}"
+        advice = "read its log: journalctl -u nokv -e"
+        yield Finding("failure", "this node", text, advice)
+    elif not is_running and has_run(data_dir):
+        yield Finding("failure", "this node", "it does not run", "start it: systemctl start nokv")
+
+
 # ---------------------------------------------------------------- disk
 
 
@@ -118,11 +149,7 @@ def disk(directory: Path, *, named: bool) -> Iterator[Finding]:
     try:
         median_s, worst_s = sync_cost_s(place)
     except OSError as error:
-        advice = (
-            "the node needs permission to write here"
-            if named
-            else "choose another directory with --dir"
-        )
+        advice = _disk_advice(error, place) if named else "choose another directory with --dir"
         yield Finding("failure" if named else "warning", subject, str(error), advice)
         return
     text = f"one fdatasync of 4 KiB: median {median_s * 1e3:.2f} ms, worst {worst_s * 1e3:.2f} ms"
@@ -133,6 +160,14 @@ def disk(directory: Path, *, named: bool) -> Iterator[Finding]:
         yield Finding("warning", subject, text, advice)
     else:
         yield Finding("ok", subject, text)
+
+
+def _disk_advice(error: OSError, place: Path) -> str:
+    if isinstance(error, PermissionError):
+        return "the node needs permission to write here"
+    if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return f"the disk is full: free space, or enlarge it; see: df -h {quoted(str(place))}"
+    return "the disk fails, or was mounted read-only; see: journalctl -k -p warning"
 
 
 def _existing(path: Path) -> Path:

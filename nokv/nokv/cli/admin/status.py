@@ -59,7 +59,7 @@ def _status(options: argparse.Namespace) -> int:
 
         return show_clients(options)
     if options.dir is None:
-        cluster, cluster_id = find_cluster(options)
+        cluster, cluster_id = find_cluster(options, with_members=True)
     else:
         guard_exported_secret()
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)

@@ -22,7 +22,7 @@ from nokv.concurrency.unused_memory import collect_rarely, free_regularly
 from nokv.errors import DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
-from nokv.server import checkpoint_channel, logs
+from nokv.server import checkpoint_channel, last_failure, logs
 from nokv.server.datadir import REFUSAL_FILE, giving_hint, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.failures import find_cause
@@ -139,8 +139,14 @@ def main() -> int:
         spec.config.logging.level, spec.config.logging.format, node=identity.node, process=process
     )
     logs.SHARD.set(spec.shard)
+    data_dir = Path(spec.config.data_dir)
+    if not spec.shard:
+        logging.getLogger().addHandler(last_failure.Recorder(data_dir))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_serve(spec))
+        code = runner.run(_serve(spec))
+    if not (code or spec.shard):
+        last_failure.forget(data_dir)
+    return code
 
 
 if __name__ == "__main__":
