@@ -21,6 +21,7 @@ from functools import cache
 from types import FunctionType
 from typing import Any, NoReturn
 
+import msgspec
 from tests.simulation.whole.loop import Loop
 
 WALL_S = 1.7e9
@@ -62,12 +63,16 @@ def prepare() -> None:
             _replace_captured(vars(module))
     for one in gc.get_objects():
         if isinstance(one, type) and str(vars(one).get("__module__")).startswith(PACKAGES):
-            if one.__hash__ is object.__hash__:
+            if one.__hash__ is object.__hash__ or _is_struct_with_identity(one):
                 one.__hash__ = _number_of
         elif type(one) is FunctionType and (one.__module__ or "").startswith(PACKAGES):
             _replace_captured(one.__kwdefaults__ or {})
             if one.__defaults__:
                 one.__defaults__ = tuple(map(_unless_real, one.__defaults__))
+
+
+def _is_struct_with_identity(kind: type) -> bool:
+    return issubclass(kind, msgspec.Struct) and not kind.__struct_config__.eq
 
 
 def _refuse(what: str) -> NoReturn:
