@@ -415,7 +415,9 @@ class Faults:
             log.info("the kernel of %s reclaims memory", machine.client)
             dentries = machine.kernel.dentries
             for inode in dentries.inodes.values():
-                inode.pages = {n: one for n, one in inode.pages.items() if self._rng.random() < 0.5}
+                for index in sorted(inode.pages.keys() - inode.dirty - inode.locked_pages.keys()):
+                    if self._rng.random() < 0.5:
+                        del inode.pages[index]
             if self._rng.random() < 0.7:
                 dentries.shrink(dentries.root)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from tests.simulation.whole.mounts.rare_events import Event, reach
 
 Key = tuple[int, int]
 """The view and the inode in the cluster."""
@@ -45,6 +47,11 @@ class Inode:
     pages: dict[int, bytes] = field(default_factory=dict)
     """The pages that are up to date, by index."""
     locked_pages: dict[int, asyncio.Event] = field(default_factory=dict)
+    dirty: set[int] = field(default_factory=set)
+    """The pages that a mapping has changed."""
+    write_back: Callable[[range], Awaitable[None]] | None = None
+    """Writes the dirty ones of these pages, while a program maps the file."""
+    write_errors: list[OSError] = field(default_factory=list)
     lock: SharedLock = field(default_factory=lambda: SharedLock())  # noqa: PLW0108
 
     def __hash__(self) -> int:
@@ -76,11 +83,14 @@ class Inode:
             done.set()
 
     async def drop_pages(self, first: int = 0, end: int = 1 << 60) -> None:
-        """Drop pages in ascending order. Wait for each one that is being read."""
+        """Drop pages in ascending order. Wait for each one that is being read or written."""
         for index in sorted({*self.pages, *self.locked_pages}):
             if first <= index < end:
-                if index in self.locked_pages:
-                    await self.locked_pages[index].wait()
+                await self.unlocked(index.__eq__)
+                while index in self.dirty:
+                    reach(Event.DIRTY_PAGE_DROPPED)
+                    await self.write_back(range(index, index + 1))
+                    await self.unlocked(index.__eq__)
                 self.pages.pop(index, None)
 
     def patch_pages(self, offset: int, data: bytes) -> None:

@@ -1,6 +1,6 @@
 """The system calls of the simulated kernel, as `fs/namei.c` and `fs/fuse/file.c` run them.
 
-It has no mappings, symbolic links or extended attributes, and all programs have one user.
+It has no symbolic links or extended attributes, and all programs have one user.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from itertools import count, groupby
 from tests.simulation.whole.mounts import connection as fuse
 from tests.simulation.whole.mounts.dentries import Dentries, Thread
 from tests.simulation.whole.mounts.inodes import Inode
+from tests.simulation.whole.mounts.mappings import Mappings
 from tests.simulation.whole.mounts.rare_events import Event, reach
 
 from nokv_fuse.kernel import protocol
@@ -27,7 +28,7 @@ from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, os_error
 LAST_OFFSET = 2**63 - 1
 
 
-@dataclass
+@dataclass(eq=False)
 class File:
     """An open file."""
 
@@ -38,6 +39,14 @@ class File:
     owner: int
     """Of its flock(2)."""
     has_flock: bool = False
+    write_errors: int = 0
+    """How many errors of its inode it has reported, or preceded it."""
+
+    def check_write_back(self) -> None:
+        """Raise an error once after pages of a mapping could not be written."""
+        if self.write_errors < len(errors := self.inode.write_errors):
+            self.write_errors = len(errors)
+            raise errors[-1]
 
 
 class Kernel:
@@ -47,6 +56,7 @@ class Kernel:
         self.dentries = dentries
         self._ask = dentries.connection.ask
         self._rng = rng
+        self.mappings = Mappings(dentries.connection, rng)
         self._owners = count(1 << 32)
         self._ahead_pages = rng.choice((0, 2, 32))
         self._listing_bytes = rng.choice((400, 4096))
@@ -228,7 +238,9 @@ class Kernel:
             inode.size, inode.is_size_valid = 0, False
         if flags & os.O_TRUNC or not how & FOPEN_KEEP_CACHE:
             await inode.drop_pages()
-        return File(inode, handle, flags, bool(how & FOPEN_DIRECT_IO), next(self._owners))
+        file = File(inode, handle, flags, bool(how & FOPEN_DIRECT_IO), next(self._owners))
+        file.write_errors = len(inode.write_errors)
+        return file
 
     async def reopen(self, thread: Thread, inode: Inode, flags: int) -> File:
         """Open `/proc/self/fd/N`, which leads to an inode without a lookup."""
@@ -249,8 +261,9 @@ class Kernel:
         """
         inode, failure = file.inode, None
         async with inode.lock:
-            pass
+            await self.mappings.unmap(file)
         try:
+            file.check_write_back()
             await self._ask(Opcode.FLUSH, inode.node, thread.pid, file.handle, thread.pid)
         except OSError as error:
             failure = error
@@ -309,8 +322,26 @@ class Kernel:
         return data[:size]
 
     async def _send_read(self, thread: Thread, file: File, offset: int, length: int) -> bytes:
-        fields = file.handle, offset, length, 0, 0, file.flags
+        fields = (
+            file.handle,
+            offset,
+            length,
+            protocol.READ_LOCKOWNER * file.is_direct,
+            0,
+            file.flags,
+        )
         return await self._ask(Opcode.READ, file.inode.node, thread.pid, *fields)
+
+    async def store(self, thread: Thread, file: File, offset: int, data: bytes) -> None:
+        """Change a part of one page through a shared mapping. An error stands for SIGBUS."""
+        inode = file.inode
+        (index,) = inode.indices(offset, len(data))
+        await inode.unlocked(index.__eq__)
+        if index not in inode.pages:
+            await self._fill(thread, file, index, offset + len(data))
+        thread.changing_s = asyncio.get_running_loop().time()
+        inode.patch_pages(offset, data)
+        self.mappings.changed(file, index)
 
     async def write(self, thread: Thread, file: File, offset: int, data: bytes) -> None:
         inode = file.inode
@@ -330,7 +361,7 @@ class Kernel:
                 self.dentries.touch(inode)
                 inode.size, inode.is_size_valid = max(inode.size, offset + len(data)), False
             except OSError:
-                for index in indices:
+                for index in set(indices) - inode.dirty:
                     inode.pages.pop(index, None)
                 raise
             finally:
@@ -349,6 +380,8 @@ class Kernel:
 
     async def fsync(self, thread: Thread, file: File) -> None:
         async with file.inode.lock:
+            await self.mappings.sync(file.inode)
+            file.check_write_back()
             await self._ask(Opcode.FSYNC, file.inode.node, thread.pid, file.handle, 0)
 
     async def lock(

@@ -24,6 +24,10 @@ JOBS = (f"{RECORDS}-1", f"{RECORDS}-2", f"{FLOCKED}-1")
 LOCKED = (RECORDS, FLOCKED, SHM, WAL, *JOBS)
 REPLACED, PATCHED = f"{FIXED}/replaced", f"{FIXED}/patched"
 """Programs only keep these open and read them. The SDK changes them: as a whole, and in place."""
+MAPPED = f"{FIXED}/mapped"
+"""Programs map it. Each of `MAPPED_CELLS` is changed by only one mount."""
+MAPPED_CELLS = range(52, 76)
+"""Six pages, in two chunks."""
 SLOTS = ((0, 10), (10, 20), (20, 36), (36, 40))
 """The ranges that are locked, in cells."""
 LOCKED_CELLS = SLOTS[-1][1]

@@ -30,6 +30,8 @@ from nokv.objects.cache.files_eviction import CacheFolder
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.cluster import Requests
+from nokv_fuse.files import page_merge
+from nokv_fuse.files.page_copies import PageCopy
 from nokv_fuse.live.mount_root import find_top
 from nokv_fuse.metadata.nodes import UNRECORDED
 from nokv_fuse.modes import Mount, live_mount
@@ -151,6 +153,27 @@ def simulate_system(loop: Loop, rng: random.Random) -> None:
 
     verify, disk._is_right = disk._is_right, is_right
     CacheFolder.read_at_once, disk._Threads.run = read_at_once, run
+
+
+def follow_merges(on_lost_base: Callable[[], None]) -> None:
+    """Count the merges of pages, and report when a mount may have lost the base of one."""
+    merged, fetch, keep_hashes = page_merge.merged, page_merge._fetch, PageCopy.keep_hashes
+
+    def merge_and_count(*pages: Any) -> bytes:
+        reach(Event.PAGES_MERGED)
+        return merged(*pages)
+
+    async def fetch_and_note(*arguments: Any) -> PageCopy | None:
+        if (found := await fetch(*arguments)) is None:
+            on_lost_base()
+        return found
+
+    def shrink_and_note(copy: PageCopy) -> None:
+        on_lost_base()
+        keep_hashes(copy)
+
+    page_merge.merged, page_merge._fetch = merge_and_count, fetch_and_note
+    PageCopy.keep_hashes = shrink_and_note
 
 
 def delay_reads(rng: random.Random) -> None:

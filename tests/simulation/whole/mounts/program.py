@@ -43,6 +43,7 @@ KEPT_S = 1.05
 FLAGS = ("O_WRONLY", "O_RDWR", "O_APPEND", "O_CREAT", "O_EXCL", "O_TRUNC")
 NAMING = ("rename", "rmdir", "link")
 ALL_BYTES = 1 << 16
+OWN_CELLS_MAX = 6
 
 log = logging.getLogger("simulation")
 _pids = count(1)
@@ -308,6 +309,24 @@ class Program:
             self._changing(call, opened, start=None if appends else start, cells=cells),
         ):
             await self._kernel.write(self._thread, opened.file, offset, b"".join(cells))
+
+    def claim(self, cells: list[int]) -> list[int]:
+        """Return the cells of the mapped file that its mount may change. Take some of these."""
+        owners, client = self._record.mapped_by, self.machine.client
+        if list(owners.values()).count(client) < OWN_CELLS_MAX:
+            owners |= {one: client for one in cells if one not in owners}
+        return [one for one, owner in owners.items() if owner is client]
+
+    async def store(self, opened: Descriptor, start: int) -> None:
+        """Change a cell through a shared mapping."""
+        label = f"{self._name}w{next(self._writes)}"
+        cells = new_cells(label, 1)
+        with self._call(f"store {label} {start}", opened) as call:
+            await self._kernel.store(self._thread, opened.file, start * CELL_BYTES, cells[0])
+            node = opened.file.inode.node
+            opened.unsynced.append(
+                self._change(call, opened.key, node=node, start=start, cells=cells)
+            )
 
     async def truncate(self, opened: Descriptor, size: int) -> None:
         with self._call(f"truncate {size}", opened) as call, self._changing(call, opened, cut=size):

@@ -48,6 +48,8 @@ class Event(StrEnum):
     REPACKED = "the worker rewrites a pack"
     CHANGE_FOLLOWED = "an open file must show another client's change"
     REPLACED_UNDER_READER = "a program reads an open file that was replaced as a whole"
+    PAGES_MERGED = "a mount merges a page of a mapping"
+    DIRTY_PAGE_DROPPED = "the kernel writes a page back in order to drop it"
     SYNC_FAILED = "a sync reports lost changes"
     BATCH_COMMITTED = "write-back commits a batch"
     WRITES_RECALLED = "a change waits for a mount with write-back"

@@ -238,6 +238,12 @@ class Record:
     """Each mount whose write-back has failed, and when."""
     locked: dict[str, Key] = field(default_factory=dict)
     """The files that locks protect, by path."""
+    mapped: Key = (0, 0)
+    """The file that programs map."""
+    mapped_by: dict[int, Client] = field(default_factory=dict)
+    """The only mount that changes each of its cells."""
+    lost_bases: list[tuple[Client | None, float]] = field(default_factory=list)
+    """Each mount that has lost the base of a page to the collector or for memory, and when."""
     writers: list[tuple[Client, Key, list[Call]]] = field(default_factory=list)
     """Each file that a mount has opened for writing, with its open and its close."""
 

@@ -12,6 +12,7 @@ from tests.simulation.whole.mounts import layout, limits
 from tests.simulation.whole.mounts.layout import CELLS_MAX, Paths
 from tests.simulation.whole.mounts.program import Descriptor, Program
 from tests.simulation.whole.mounts.rare_events import Event, reach
+from tests.simulation.whole.mounts.record import CELL_BYTES
 
 from nokv_fuse.kernel.protocol import Opcode
 
@@ -156,6 +157,26 @@ class Routines:
             finally:
                 await self._program.close(again)
 
+    async def use_mapping(self) -> None:
+        """Change the mount's own cells of pages that other mounts change too."""
+        program, rng = self._program, self._rng
+        own = program.claim(rng.sample(layout.MAPPED_CELLS, 4))
+        if not own or program.machine.client.writes_back:  # Write-back merges no pages.
+            return
+        async with self._opened(layout.MAPPED, os.O_RDWR) as opened:
+            for _ in range(rng.randint(2, 12)):
+                with suppress(OSError):
+                    match rng.choices(("store", "write", "read", "sync"), (7, 1.5, 1, 2))[0]:
+                        case "store":
+                            await program.store(opened, rng.choice(own))
+                        case "write":
+                            await program.write(opened, rng.choice(own), 1)
+                        case "read":
+                            await program.read(opened, 0, WHOLE)
+                        case "sync":
+                            await program.fsync(opened)
+                await self._think()
+
     async def watch(self, stop: asyncio.Event) -> None:
         """Keep some files open and only read them, until they must show the last changes."""
         rng = self._rng
@@ -178,9 +199,10 @@ class Routines:
                     await self._read_again(files)
 
     async def _read_again(self, files: list[Descriptor]) -> None:
+        """A read beyond the end would make the kernel ask for the attributes."""
         for opened in files:
             with suppress(OSError):
-                await self._program.read(opened, 0, self._rng.choice((1, WHOLE)))
+                await self._program.read(opened, 0, max(1, opened.file.inode.size // CELL_BYTES))
 
     # ------------------------------------------------------------ names
 

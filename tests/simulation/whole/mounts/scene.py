@@ -34,6 +34,7 @@ from tests.simulation.whole.mounts.machine import (
     Machine,
     MountOptions,
     delay_reads,
+    follow_merges,
     simulate_system,
 )
 from tests.simulation.whole.mounts.program import Program
@@ -90,6 +91,7 @@ class Choices:
         self.pause_s = rng.choice((0.15, 0.3, 0.6))
         self.has_jobs = rng.random() < 0.5
         self.has_watchers = rng.random() < 0.4
+        self.mappers = rng.choice((0, 0, 0, 1, 2))
         self.calm = rng.choice((1, 10)) if self.has_write_back else 1
 
     def __str__(self) -> str:
@@ -120,6 +122,7 @@ class Scene:
         self._record = Record(minute_s=choices.minute_s)
         self._reference = Reference(loop, cluster.store)
         guard(cluster, self._reference)
+        follow_merges(self._note_lost_base)
         cluster.store.refused_deletions = rng.choice((0.0, 0.0, 0.2))
         loop.network.stalls = rng.choice((0.0, 0.002, 0.02))
         self._faults: list[str] = []
@@ -197,7 +200,10 @@ class Scene:
         else:
             await (admin.workspaces.create if choices.is_workspace else admin.mkdir)(TOP)
         await admin.chown(TOP, choices.uid, choices.uid)
-        files = {layout.LOG: b""}
+        files = {
+            layout.LOG: b"",
+            layout.MAPPED: b"".join(new_cells("first", layout.MAPPED_CELLS.stop)),
+        }
         for path in (*layout.LOCKED, layout.REPLACED, layout.PATCHED):
             files[path] = b"".join(new_cells("first", layout.LOCKED_CELLS))
         for path in (*layout.DIRECTORIES[:2], "a/s", layout.FIXED, *files):
@@ -206,6 +212,8 @@ class Scene:
             attr = await admin.chown(full, choices.uid, choices.uid)
             if path in layout.LOCKED:
                 self._record.locked[path] = attr.view, attr.inode
+            elif path == layout.MAPPED:
+                self._record.mapped = attr.view, attr.inode
         await admin.mkdir(CLONES, 0o777)
         top = await admin.stat(TOP)
         self._reference.begin((top.view, top.inode))
@@ -289,6 +297,9 @@ class Scene:
                 self._spawn(CURRENT.get(), work)
             if self._choices.has_watchers:
                 self._spawn(CURRENT.get(), self._program(machine).watch(self._stop))
+            for _ in range(self._choices.mappers):
+                work = self._program(machine).work({"use_mapping": 1}, self._stop)
+                self._spawn(CURRENT.get(), work)
             if self._choices.has_jobs:
                 own = layout.JOBS[(number + self._choices.files) % len(layout.JOBS)]
                 self._spawn(CURRENT.get(), self._program(machine).run_job(own, self._stop))
@@ -306,6 +317,10 @@ class Scene:
         return Routines(program, paths, rng, 1.2 * choices.ttl_s, pause_s)
 
     # ------------------------------------------------------------ watching
+
+    def _note_lost_base(self) -> None:
+        client = self._reference.clients.get(CURRENT.get())
+        self._record.lost_bases.append((client, self._loop.now_s))
 
     def _follow_images(self) -> None:
         install = MachinePort.install

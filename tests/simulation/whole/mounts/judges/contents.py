@@ -273,10 +273,13 @@ class _Judge:
             seen |= {one: None for one in ends if one >= look.start + len(look.cells)}
         track = facts.tracks[look.place]
         values = track.during(since_s, call.done_s, on_mount=True)
+        hidden = self._hidden_by_pages(look, since_s) if look.place == facts.record.mapped else []
         has_shrunk = any(len(new) < len(old) for old, new in pairwise(values))
         for index, cell in seen.items():
             last = next((one for one in reversed(required) if self._gives(one, index)), None)
             shown, mine = values, own
+            if hidden and facts.record.mapped_by.get(index) is not call.client:
+                shown = hidden
             if last is not None:
                 landed_s, mine = self._landed_s(last, index), own[own.index(last) :]
                 from_s = max(since_s, landed_s)
@@ -291,6 +294,14 @@ class _Judge:
                 saw = f"{show(cell)} as {_where(look.place, index)}"
                 yield f"This saw {saw}, not {right}:\n  {call}"
                 return
+
+    def _hidden_by_pages(self, look: Look, since_s: float) -> list[Cells]:
+        """Return what a mapped file may show. Its unstored pages hide other mounts' changes."""
+        call = look.call
+        for one in sorted(self._own[call.client, look.place], key=_over_s, reverse=True):
+            if one.begun_s <= call.done_s and _over_s(one) >= since_s:
+                since_s = min(since_s, one.call.since_s)
+        return self._facts.tracks[look.place].during(since_s, call.done_s)
 
     def _must_show(self, change: Change, look: Look) -> bool:
         call = change.call

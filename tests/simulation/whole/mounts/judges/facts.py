@@ -103,6 +103,9 @@ class Facts:
         away_s = harmed_s(None, from_s - client.wait_s, to_s, *outages)
         if away_s > client.wait_s - BACKOFF_S:
             return True
+        bases_s = (one_s for one, one_s in self.record.lost_bases if one is client)
+        if place == self.record.mapped and min(bases_s, default=inf) <= to_s:
+            return True
         return any(
             one_s <= to_s and self.unharmed_s(one_s, from_s) < ANSWER_S
             for one_s in self._fenced_s(client, place)
