@@ -13,6 +13,9 @@ import nokv.state.machine
 import nokv.state.ops.gc.collect_objects
 import nokv.state.ops.set_lock
 from nokv.client.watch import Watch
+from nokv_fuse.files.lock_reclaims import LockReclaims
+from nokv_fuse.files.page_merge import PageMerge
+from nokv_fuse.live.open_file_checks import OpenFileChecks
 from nokv_replication.group import Group
 
 
@@ -64,14 +67,31 @@ BUGS: dict[str, tuple[Any, str, Any]] = {
     "lock for two": (nokv.state.ops.set_lock, "is_free", lambda _table, _request: True),
     "watch with a gap": (Watch, "_open_at", _skip_a_version(Watch._open_at)),
 }
-NAMES = [*BUGS, *peer_bugs.BUGS]
+EDITS: dict[str, tuple[Any, str, str]] = {
+    "a refused reclaim fences nothing": (
+        LockReclaims._refused,
+        'self._fence(file, getattr(error, "message", error))',
+        "file.lock_session = None",
+    ),
+    "the check of an open file ignores a change": (
+        OpenFileChecks._update,
+        "file.adopt(body)",
+        "body.close()",
+    ),
+    "pages of an older generation are published without a merge": (
+        PageMerge.__init__,
+        "changes.has_pages_before(epoch)",
+        "False",
+    ),
+} | {name: one[1:] for name, one in peer_bugs.BUGS.items()}
+"""For the workload `mounts`: a function, a text that occurs once in it, and that with the bug."""
+NAMES = [*BUGS, *EDITS]
 _PLANTED = ExitStack()
 
 
 def plant(name: str) -> None:
     """Plant a bug in this process for good. Do nothing without a name."""
-    if name in peer_bugs.BUGS:
-        _, function, old, new = peer_bugs.BUGS[name]
-        _PLANTED.enter_context(edited(function, old, new))
+    if name in EDITS:
+        _PLANTED.enter_context(edited(*EDITS[name]))
     elif name:
         setattr(*BUGS[name])

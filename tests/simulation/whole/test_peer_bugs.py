@@ -1,9 +1,9 @@
-"""The search must find each bug of `peer_bugs.py`, without a recorded seed."""
+"""The search must find each bug of `EDITS`, without a recorded seed."""
 
 from __future__ import annotations
 
 import pytest
-from tests.simulation.whole.peer_bugs import BUGS
+from tests.simulation.whole.bugs import EDITS
 from tests.simulation.whole.test_whole import simulate
 from tests.unit.rules import edited
 
@@ -11,9 +11,9 @@ SEEDS = 400
 """About ten times as many as the rarest bug needs."""
 
 
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", EDITS)
 def test_a_bug_can_be_planted_in_the_present_code(bug: str) -> None:
-    _, function, old, new = BUGS[bug]
+    function, old, new = EDITS[bug]
     changed = getattr(function, "fget", function)
     before = changed.__code__
     with edited(function, old, new):
@@ -22,8 +22,8 @@ def test_a_bug_can_be_planted_in_the_present_code(bug: str) -> None:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.planted("cluster", "bug")
-@pytest.mark.parametrize("bug", BUGS)
-def test_a_bug_of_a_peer_is_found(bug: str) -> None:
+@pytest.mark.parametrize("bug", EDITS)
+def test_a_planted_edit_is_found(bug: str) -> None:
     run = simulate(
         "--workload", "mounts", "--bug", bug, "--start", 4000, "--seeds", SEEDS, "--first"
     )
