@@ -13,7 +13,6 @@ from tests.schedules.explore import Case
 
 from nokv.client.cluster.command_stream import CommandStream
 from nokv_fuse.files import file as files
-from nokv_fuse.files import publishing
 from nokv_fuse.files.contents import Contents
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
@@ -122,15 +121,14 @@ def late_truncation(original: Any, *arguments: Any) -> bool:
 
 @plant(
     "two commands publish one appended line",
-    (publishing, "pieces"),
+    (File, "write"),
     ("A", "open f append; append aa; close"),
     ("B", "open f append; append bb; close"),
 )
-def torn_lines(original: Any, changes: Any) -> Any:
-    for chunk, ranges in original(changes):
-        for offset, data in ranges:
-            yield chunk, [(offset, data[:1])]
-            yield chunk, [(offset + 1, data[1:])]
+async def torn_lines(original: Any, file: File, offset: int, data: bytes, **how: Any) -> None:
+    await original(file, offset, data[:1], **how)
+    await file.publish()
+    await original(file, offset + 1, data[1:], **how)
 
 
 @plant(
@@ -143,4 +141,4 @@ async def published_twice(original: Any, self: CommandStream, timeout_s: float) 
     del original, timeout_s
     for call in self._open.values():
         call.unresolved = 0
-    return False
+    return True

@@ -7,7 +7,8 @@ stored value. The merged page replaces ours, and the stored file becomes its bas
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -15,10 +16,12 @@ from nokv.client.inner import Core, OpenBody, Options, open_body
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import BodyGone, ObjectMissing, Stale
 from nokv.objects.transfer.read import plan_read
+from nokv.types.limits import CHUNK_BYTES
 from nokv.types.values import At, Attr
 from nokv_fuse.files.contents import Base, Unpublished
 from nokv_fuse.files.page_bases import ALL_BYTES, mask_of, pages_of
 from nokv_fuse.files.page_copies import PageCopies, PageCopy, padded
+from nokv_fuse.files.ranges import MemoryRanges
 from nokv_fuse.values import PAGE_BYTES
 
 WINDOW_PAGES: Final = 256
@@ -68,47 +71,41 @@ class PageMerge:
         self.generation = attr.generation
         """The generation for which the pages are right, unless a merge is due."""
         self.is_due = changes.has_pages_before(epoch)
-        self.changed_pages = 0
+        self.has_changed = False
+        """Whether a merge has changed some bytes."""
         self._core, self._options = core, options
         self._at = At(attr.view, attr.inode)
         self._changes = changes
 
-    def has_pages(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> bool:
-        """Return whether ranges, which count from `offset`, have a page of a mapping."""
-        mapped = self._changes.mapped.keys()
-        pages = (pages_of(offset + start, len(data)) for start, data in ranges)
-        return bool(mapped) and not all(map(mapped.isdisjoint, pages))
-
-    async def run(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> bool:
-        """Merge such ranges with the stored file. Return whether their bytes have changed.
+    async def run(self, on_change: Callable[[int], None]) -> None:
+        """Merge all pages with the stored file. Call `on_change` with each chunk that changes.
 
         Raises:
             OSError: EIO: another machine has changed a page whose base is unknown.
         """
-        before = self.changed_pages
-        parts = self._parts(offset, ranges)
-        windows = [list(one) for _, one in groupby(parts, lambda part: part.page // WINDOW_PAGES)]
+        by_window = groupby(self._parts(), lambda part: part.page // WINDOW_PAGES)
+        windows = [list(parts) for _, parts in by_window]
         stored = await open_body(self._core, self._options, self._at)
         stored.outlives_session = True
         try:
-            await in_parallel(windows, lambda one: self._merge(one, stored), WINDOWS_AT_ONCE)
-            self.generation = stored.attr.generation
+            await in_parallel(windows, partial(self._merge, stored, on_change), WINDOWS_AT_ONCE)
+            self.generation, self.is_due = stored.attr.generation, False
         except BodyGone:  # it has changed again, so the next command fails and merges again
             self.generation = 0
         finally:
             stored.close()
-        return self.changed_pages != before
 
-    def _parts(self, offset: int, ranges: Sequence[tuple[int, memoryview]]) -> list[_Part]:
-        parts = []
-        for start, data in ranges:
-            for page in pages_of(offset + start, len(data)):
+    def _parts(self) -> Iterator[_Part]:
+        assert isinstance(self._changes.ranges, MemoryRanges)
+        for start, data in self._changes.ranges:
+            for page in pages_of(start, len(data)):
                 if page in self._changes.mapped:
-                    at = page * PAGE_BYTES - offset - start
-                    parts.append(_Part(page, max(0, -at), data[max(0, at) : at + PAGE_BYTES]))
-        return parts
+                    at = page * PAGE_BYTES - start
+                    yield _Part(page, max(0, -at), data[max(0, at) : at + PAGE_BYTES])
 
-    async def _merge(self, parts: list[_Part], stored: OpenBody) -> None:
+    async def _merge(
+        self, stored: OpenBody, on_change: Callable[[int], None], parts: list[_Part]
+    ) -> None:
         mapped, first = self._changes.mapped, parts[0].page
         offset, length = first * PAGE_BYTES, (parts[-1].page + 1 - first) * PAGE_BYTES
         plan = plan_read(await stored.lookup(offset, length), offset, length)
@@ -124,21 +121,25 @@ class PageMerge:
         for part in parts:
             known, at = mapped[part.page], (part.page - first) * PAGE_BYTES
             if known.base in bases:
-                self._merge_part(part, bases[known.base], padded(theirs[at : at + PAGE_BYTES]))
+                data = self._merged(part, bases[known.base], padded(theirs[at : at + PAGE_BYTES]))
+                if data is not None and data != bytes(part.data):
+                    part.data[:], self.has_changed = data, True
+                    on_change(part.page * PAGE_BYTES // CHUNK_BYTES)
         for part in parts:
             mapped[part.page] = mapped[part.page]._replace(base=stored)
 
-    def _merge_part(self, part: _Part, base: Base, theirs: bytes) -> None:
+    def _merged(self, part: _Part, base: Base, theirs: bytes) -> bytes | None:
+        """Return the merged bytes of a part, or None if it needs no merge."""
         page, end, cut = part.page, part.start + len(part.data), self._changes.cut
         written = self._changes.mapped[page].written
         if cut is not None:
             written |= mask_of(page, cut, (page + 1) * PAGE_BYTES)
-        if written == ALL_BYTES or part.data == theirs[part.start : end]:
-            return
+        if written == ALL_BYTES or bytes(part.data) == theirs[part.start : end]:
+            return None
         ours, old = padded(bytes(part.start) + part.data), None
         if isinstance(base, PageCopy):
             if base.equals(page, theirs):
-                return
+                return None
             old = ours if base.equals(page, ours) else base.page(page)
         if old is None:
             message = (
@@ -146,9 +147,7 @@ class PageMerge:
                 " of its bytes the mapping has changed"
             )
             raise OSError(errno.EIO, message)
-        data = merged(ours, old, theirs, written)[part.start : end]
-        self.changed_pages += data != part.data
-        part.data[:] = data
+        return merged(ours, old, theirs, written)[part.start : end]
 
 
 async def _fetch(body: OpenBody, offset: int, length: int) -> PageCopy | None:

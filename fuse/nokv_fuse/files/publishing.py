@@ -1,6 +1,6 @@
-"""Publishes the unpublished changes of a file: stores their bytes, then sends the commands.
+"""Publishes the unpublished changes of a file: stores their bytes, then sends the command.
 
-The results show whether another machine has changed the file, and whether a chunk is crowded.
+Its result shows whether another machine has changed the file, and whether a chunk is crowded.
 """
 
 from __future__ import annotations
@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,8 +26,10 @@ from nokv.client.inner import (
     compact_range,
     expect,
     pack,
+    propose_uploads,
     uploading,
 )
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     FileTooLarge,
     GenerationMismatch,
@@ -47,25 +50,30 @@ from nokv.types.commands import (
     SetAttr,
 )
 from nokv.types.formats import CTIME_FORMAT
-from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, COMMAND_BYTES_MAX
 from nokv.types.results import AtomicDone, Made, Published, Result
 from nokv.types.values import At, Attr, ChunkMap, Extent
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import PERMISSIONS, Contents, Unpublished, pieces
-from nokv_fuse.files.early_uploads import EarlyUploads
+from nokv_fuse.files.early_uploads import EarlyUploads, Stored
 from nokv_fuse.files.inline_files import inline_limit
 from nokv_fuse.files.page_merge import PageMerge
 
 AGAIN_S: Final = 1.0
 """Pause before a failed upload is repeated."""
 
+UPLOADS_AT_ONCE: Final = 16
+
+INLINE_BYTES_MAX: Final = COMMAND_BYTES_MAX // 4
+"""For all pieces of a command together."""
+
 TURNS_MAX: Final = 16
 TURN_S_MAX: Final = 1.0
-"""After its n-th conflict, a piece pauses for up to n times as long as its last attempt took."""
+"""After its n-th conflict, a publish pauses for up to n times as long as its last attempt took."""
 
 
 class Piece(NamedTuple):
-    """The part of a file that one command publishes."""
+    """The part of a publish that lies in one chunk."""
 
     chunk: int
     ranges: list[tuple[int, memoryview]]
@@ -105,13 +113,15 @@ class Source(NamedTuple):
 
 
 class Publisher:
-    """Publishes the changes that `contents.begin` returned, one piece after the other.
+    """Publishes the changes that `contents.begin` returned, with one command.
+
+    So a reader never sees a later write without an earlier one, such as a header without its data.
 
     Args:
         core: the client.
-        options: the deadline limits each command, and how long a piece is repeated.
+        options: the deadline limits the command, and how long its uploads are repeated.
         file: its changes are published afterwards.
-        inline: store up to `inline_limit` bytes inline.
+        inline: store up to `inline_limit` bytes of a chunk inline.
         early: uploads of these changes that have begun.
     """
 
@@ -124,80 +134,123 @@ class Publisher:
         inline: bool,
         early: EarlyUploads | None,
     ) -> None:
-        contents = file.contents
-        assert contents.sending is not None
+        changes = file.contents.sending
+        assert changes is not None
         self._core, self._options, self._file, self._early = core, options, file, early
-        self._attr = attr = contents.attr
-        """The file after the last piece."""
-        self._is_changed = False
-        """Whether another machine has changed the file since `contents.attr`."""
+        self._attr = attr = file.contents.attr
+        self._at = At(attr.view, attr.inode)
         self._is_dated = core.router.format >= CTIME_FORMAT
-        self._inline_max = inline_limit(core) if inline else core.volume.inline_max
-        ctime_ns = contents.sending.changed_ns if self._is_dated else 0
-        self._pieces = plan(At(attr.view, attr.inode), contents.sending, ctime_ns)
-        self._merge = PageMerge(core, options, attr, contents.sending, file.epoch)
+        self._pieces = plan(self._at, changes, changes.changed_ns if self._is_dated else 0)
+        self._inline_max = min(
+            inline_limit(core) if inline else core.volume.inline_max,
+            INLINE_BYTES_MAX // len(self._pieces),
+        )
+        self._stored: dict[int, Stored] = {}
+        """The uploads that have the present bytes of their pieces, by chunk."""
+        self._merge = (
+            PageMerge(core, options, attr, changes, file.epoch) if changes.mapped else None
+        )
         self._conflicts = 0
-        self._end_s = 0.0
+        self._end_s = asyncio.get_running_loop().time() + options.deadline_s
 
     async def run(self) -> None:
-        """Publish all pieces.
+        """Store the bytes, and send the command.
 
         Raises:
-            SessionExpired: the locks are lost. What was not published will never be.
+            SessionExpired: the locks are lost, so nothing was published.
             Stale: the file has no name any more.
             OSError: the cluster or the object store refused the changes, or a merge failed.
         """
-        for piece in self._pieces:
-            self._conflicts = 0
-            self._end_s = asyncio.get_running_loop().time() + self._options.deadline_s
-            is_published = False
-            while not is_published:
+        try:
+            while True:
                 session = await self._file.session()
-                async with _repeatable(self._core, self._end_s):
-                    is_published = await self._attempt(piece, session)
-
-    async def _attempt(self, piece: Piece, session: Session | None) -> bool:
-        """Store and send a piece. Return False if a merge has changed its bytes afterwards."""
-        merge, begun_s = self._merge, asyncio.get_running_loop().time()
-        stored = await self._early.take(piece.chunk) if self._early is not None else None
-        is_mapped = merge.has_pages(piece.offset, piece.ranges)
-        is_due = is_mapped and merge.is_due and not self._conflicts
-        if is_due and await merge.run(piece.offset, piece.ranges):
-            stored = None
-        using = nullcontext(stored[0]) if stored else uploading(self._core, self._options, session)
-        async with using as upload:
-            chunks = (stored[1],) if stored else await _store(upload, piece, self._inline_max)
-            op = _operation(piece, upload.number, chunks)
-            while not await self._commit(piece, op, upload, is_mapped=is_mapped):
-                await self._back_off(begun_s)
                 begun_s = asyncio.get_running_loop().time()
-                if await merge.run(piece.offset, piece.ranges):
-                    return False
-        return True
+                async with _repeatable(self._core, self._end_s):
+                    session = await self._prepare(session)
+                    if await self._commit(session):
+                        return
+                    await self._back_off(begun_s)
+        finally:
+            for upload, _ in self._stored.values():
+                await upload.release()
 
-    async def _commit(
-        self, piece: Piece, op: InnerOp | Atomic, upload: BodyUpload, *, is_mapped: bool
-    ) -> bool:
-        """Send a piece. Return False if its mapped pages need a merge first."""
-        merge, before = self._merge, self._attr
-        unchanged = GenerationIs(At(before.view, before.inode), merge.generation)
+    async def _prepare(self, session: Session | None) -> Session:
+        """Merge the pieces if that is due, and store those that lack an upload in the session."""
+        for piece in self._pieces:
+            if self._early is not None and (stored := await self._early.take(piece.chunk)):
+                self._stored[piece.chunk] = stored
+        if self._merge is not None and self._merge.is_due:
+            await self._merge.run(self._discard)
+        session = session or await self._core.session(self._options.deadline_s)
+        session.check()
+        for chunk in [n for n, one in self._stored.items() if one[0].session is not session]:
+            self._discard(chunk)
+        missing = [
+            one
+            for one in self._pieces
+            if one.length > self._inline_max and one.chunk not in self._stored
+        ]
+        await in_parallel(missing, partial(self._store, session), UPLOADS_AT_ONCE)
+        return session
+
+    async def _store(self, session: Session, piece: Piece) -> None:
+        upload = BodyUpload(self._core, session, self._options.deadline_s)
+        try:
+            self._stored[piece.chunk] = upload, await pack(upload, piece.chunk, piece.ranges)
+        except BaseException:
+            await upload.release()
+            raise
+
+    def _discard(self, chunk: int) -> None:
+        if chunk in self._stored:
+            self._stored.pop(chunk)[0].give_up()
+
+    async def _commit(self, session: Session) -> bool:
+        """Send the command. Return False if mapped pages need a merge first."""
+        merge, contents = self._merge, self._file.contents
+        predicates = () if merge is None else (GenerationIs(self._at, merge.generation),)
         async with self._file.exchange:
-            try:
-                is_changed, self._attr = await self._send(
-                    piece, op, upload, (unchanged,) if is_mapped else ()
-                )
-            except GenerationMismatch:
+            result = await self._send(session, predicates)
+            if merge is not None and result.code == GenerationMismatch.code:
                 merge.is_due = True
                 return False
-            merge.generation = self._attr.generation
-            merge.is_due |= is_changed
-            self._is_changed |= is_changed or bool(merge.changed_pages)
-            if piece is self._pieces[-1]:
-                changed, dated = self._is_changed, self._is_dated
-                self._file.contents.published(self._attr, is_changed=changed, is_dated=dated)
-                if changed:
-                    self._file.on_changed()
+            values = _values(checked(result))
+            published = (one for one in values if isinstance(one, Published))
+            for piece, done in zip(self._pieces, published, strict=False):
+                compact_later(self._core, self._options, done, *self._span(piece))
+            first = values[0]
+            # A truncation hides which generation was there before, so it counts as a change.
+            before = first.before if isinstance(first, Published) else _attr(first).generation
+            is_changed = before != self._attr.generation or bool(merge and merge.has_changed)
+            contents.published(_attr(values[-1]), is_changed=is_changed, is_dated=self._is_dated)
+            if is_changed:
+                self._file.on_changed()
         return True
+
+    async def _send(self, session: Session, predicates: tuple[Predicate, ...]) -> Result:
+        """Return the result of the command. If a chunk is too crowded for it, compact that."""
+        core, options = self._core, self._options
+        ops = [op for one in self._pieces for op in _operations(one, self._stored.get(one.chunk))]
+        op = ops[0] if len(ops) == 1 else Atomic(tuple(ops))
+        uploads = [upload for upload, _ in self._stored.values()]
+        await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow
+        for _ in range(TRIES):
+            result = await propose_uploads(
+                core, session, op, uploads, predicates, options.deadline_s
+            )
+            if result.code != ResultTooLarge.code:
+                break
+            for piece in self._pieces:
+                if not await compact_range(core, options, self._attr, *self._span(piece)):
+                    return result
+        return result
+
+    def _span(self, piece: Piece) -> tuple[int, int]:
+        """Return the offsets in the file between which a piece lies."""
+        first = piece.ops[0]
+        if isinstance(first, Publish) and first.publish_mode == PublishMode.APPEND:
+            return self._attr.size, self._attr.size + piece.end
+        return piece.offset, piece.end
 
     async def _back_off(self, begun_s: float) -> None:
         """Pause after a conflict, so that the writers of a file take turns."""
@@ -208,37 +261,6 @@ class Publisher:
         self._conflicts += 1
         turns = self._core.rng.uniform(0, min(self._conflicts, TURNS_MAX))
         await asyncio.sleep(turns * min(now_s - begun_s, TURN_S_MAX))
-
-    async def _send(
-        self,
-        piece: Piece,
-        op: InnerOp | Atomic,
-        upload: BodyUpload,
-        predicates: tuple[Predicate, ...],
-    ) -> tuple[bool, Attr]:
-        """Run an operation. If its chunk is too crowded, compact the chunk.
-
-        Return whether another machine has changed the file before, and its attributes now.
-        """
-        core, options, attr = self._core, self._options, self._attr
-        start, end = piece.offset, piece.end
-        if isinstance(op, Publish) and op.publish_mode == PublishMode.APPEND:
-            start, end = attr.size, attr.size + end
-        await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow
-        for _ in range(TRIES):
-            result = await upload.publish(op, predicates)
-            if result.code != ResultTooLarge.code or not await compact_range(
-                core, options, attr, start, end
-            ):
-                break
-        values = _values(checked(result))
-        for value in values:
-            if isinstance(value, Published):
-                compact_later(core, options, value, start, end)
-        first = values[0]
-        # A truncation hides which generation was there before, so it counts as a change.
-        before = first.before if isinstance(first, Published) else _attr(first).generation
-        return before != attr.generation, _attr(values[-1])
 
 
 @asynccontextmanager
@@ -299,12 +321,9 @@ async def _blocks(contents: Contents, size: int) -> AsyncIterator[bytes]:
 
 
 def plan(at: At, changes: Unpublished, ctime_ns: int = 0) -> list[Piece]:
-    """Return the commands that publish changes, one for each chunk.
+    """Return the operations that publish changes, with a piece for each chunk.
 
-    So no upload remains in flight for long, and a file can be larger than the map that fits one
-    command. The first command also cuts the file, the last one sets its attributes.
-
-    With `ctime_ns`, the last command sets that ctime, and each other one an earlier ctime.
+    The first piece also cuts the file, the last one sets its attributes.
     """
     mode = PublishMode.APPEND if changes.append else PublishMode.PATCH
     ops: list[Publish | SetAttr] = []
@@ -329,27 +348,23 @@ def plan(at: At, changes: Unpublished, ctime_ns: int = 0) -> list[Piece]:
         if attributes and number == len(todo):
             ops.append(SetAttr(at, **attributes))
         if ctime_ns:
-            ops = [replace(op, ctime_ns=ctime_ns - len(todo) + number) for op in ops]
+            ops = [replace(op, ctime_ns=ctime_ns) for op in ops]
         found.append(piece._replace(ops=tuple(ops)))
         mode, ops = PublishMode.PATCH, []
     return found
 
 
-async def _store(upload: BodyUpload, piece: Piece, inline_max: int) -> tuple[ChunkMap, ...]:
-    """Store the bytes of a piece, and return their map. It contains up to `inline_max` itself."""
-    if piece.length > inline_max:
-        return (await pack(upload, piece.chunk, piece.ranges),)
-    extents = tuple(Extent(offset, len(data), data=bytes(data)) for offset, data in piece.ranges)
-    return (ChunkMap(piece.chunk, (), extents),) if extents else ()
-
-
-def _operation(piece: Piece, upload: int, chunks: tuple[ChunkMap, ...]) -> InnerOp | Atomic:
-    """Return the complete operation of a piece."""
-    ops = tuple(
-        replace(op, upload=upload, chunks=chunks) if isinstance(op, Publish) else op
+def _operations(piece: Piece, stored: Stored | None) -> list[InnerOp]:
+    """Return the complete operations of a piece. Without an upload, they contain its bytes."""
+    if stored is not None:
+        upload, chunks = stored[0].number, [stored[1]]
+    else:
+        extents = [Extent(offset, len(data), data=bytes(data)) for offset, data in piece.ranges]
+        upload, chunks = 0, [ChunkMap(piece.chunk, (), tuple(extents))] if extents else []
+    return [
+        replace(op, upload=upload, chunks=tuple(chunks)) if isinstance(op, Publish) else op
         for op in piece.ops
-    )
-    return ops[0] if len(ops) == 1 else Atomic(ops)
+    ]
 
 
 async def clear(

@@ -15,6 +15,7 @@ from tests.unit.fuse.calls import ROOT, close, make, run, write
 
 from nokv.client import AsyncClient
 from nokv.errors import ObjectStoreDenied
+from nokv.types.commands import Atomic, Publish
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv_fuse.files import inline_files
 from nokv_fuse.files.memory import Memory
@@ -186,5 +187,26 @@ def test_a_volume_can_keep_small_files_off_the_nodes(setting: dict[str, object])
         client.core.router.volume = replace(client.core.volume, **setting)
         await save(fs, b"f")
         assert await is_in_store(cluster, client, "/f", SMALL)
+
+    run(test)
+
+
+@pytest.mark.parametrize("n_bytes", [5, 50_000])
+def test_writes_to_several_chunks_become_visible_together(n_bytes: int) -> None:
+    """Otherwise a reader could get a header before the data that it names."""
+
+    async def test(cluster, client, fs) -> None:
+        entry, handle = await make(fs, b"f")
+        for offset in (2 * CHUNK_BYTES, CHUNK_BYTES, 0):
+            await write(fs, handle, offset, b"x" * n_bytes)
+        ctime_ns, before = (
+            (await fs.getattr(ROOT, entry.node, handle)).attr.ctime_ns,
+            len(cluster.commands),
+        )
+        await fs.flush(handle, 0)
+        sent = [one.op for one in cluster.commands[before:] if isinstance(one.op, Atomic | Publish)]
+        assert len(sent) == 1
+        stored = await client.stat("/f")
+        assert (stored.size, stored.ctime_ns) == (2 * CHUNK_BYTES + n_bytes, ctime_ns)
 
     run(test)
