@@ -22,7 +22,7 @@ from tests.stores.buckets import volume_on
 
 import nokv
 from nokv.admin import certs
-from nokv.cache_server.nginx import MODULE
+from nokv.cache_server.nginx import MODULES
 from nokv.client.datasets.dataset_files import DatasetFiles
 from nokv.client.files.read import fetch_map
 from nokv.client.sync import run_with
@@ -45,7 +45,9 @@ from nokv.types.values import Caller
 
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.s3, pytest.mark.usefixtures("s3")),
-    pytest.mark.skipif(not MODULE.exists(), reason="run: sh deploy/system-packages.sh nginx"),
+    pytest.mark.skipif(
+        not any(one.exists() for one in MODULES), reason="run: sh deploy/system-packages.sh nginx"
+    ),
     pytest.mark.allow_logs("reading without a shared cache"),
 ]
 long = pytest.mark.long
