@@ -13,7 +13,7 @@ FIXED += [102236, 102429, 102793, 103087, 103250, 103271, 103477, 101118630, 102
 
 
 def test_mounts_and_clients_keep_their_promises_under_faults() -> None:
-    run = simulate("--workload", "mounts", "--start", 2000)
+    run = simulate("--workload", "mounts", "--start", 2003)
     assert run.returncode == 0, run.stdout + run.stderr
 
 

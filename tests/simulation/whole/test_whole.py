@@ -70,9 +70,10 @@ def test_clusters_keep_every_promise(start: int) -> None:
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("workload", ["mounts", "registers", "tokens", "model", "merges"])
 def test_a_seed_is_the_same_run_in_every_process(workload: str) -> None:
-    alone = simulate("--workload", workload, "--start", 1, hash_seed="1")
-    second = simulate("--workload", workload, "--seeds", 2, hash_seed="2")
-    traces = [re.findall(r"seed 1: .* trace (\w+)", run.stdout) for run in (alone, second)]
+    seed = 2004 if workload == "mounts" else 1  # It is a short one.
+    alone = simulate("--workload", workload, "--start", seed, hash_seed="1")
+    second = simulate("--workload", workload, "--start", seed - 1, "--seeds", 2, hash_seed="2")
+    traces = [re.findall(rf"seed {seed}: .* trace (\w+)", run.stdout) for run in (alone, second)]
     assert traces[0] == traces[1] != []
 
 

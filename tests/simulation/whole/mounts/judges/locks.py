@@ -55,7 +55,7 @@ def _end(facts: Facts, hold: Hold) -> End:
     sessions = (one for one in facts.sessions_of(hold.call.client) if one.opened_s < hold.granted_s)
     session = [one for one in sessions if one.session.shard == shard_of(*hold.place)][-1]
     for one in facts.reference.reclaims:
-        if one.old is session and one.place == hold.place:
+        if one.old is session and one.place == hold.place and one.time_s > hold.granted_s:
             if one.new is None:
                 return End(min(session.lost_s, one.time_s), min(session.ended_s, one.time_s))
             session = one.new
