@@ -220,6 +220,10 @@ class Filesystem(Protocol):
         """Fail a request with EINTR if it waits for a lock."""
         return
 
+    def abandon(self, request: asyncio.Task[None]) -> bool:
+        """Let a request release the lock that it gets. Return False if that is not safe."""
+        return False
+
     # ------------------------------------------------------------ fast paths
 
     def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:

@@ -147,7 +147,7 @@ class Binding:
         self.metrics: Final = metrics or Metrics()
         self._running: dict[int, tuple[protocol.Header, asyncio.Task[None]]] = {}
         self._released: set[int] = set()
-        """Running requests whose callers were killed and got their answer."""
+        """Running requests whose callers were killed or interrupted, and got their answer."""
         self._watches: dict[int, asyncio.Task[None]] = {}
         """Interrupted requests."""
         self._suspended: set[int] = set()
@@ -387,6 +387,8 @@ class Binding:
         end = time.monotonic() + UNSEEN_S
         while not is_killed(header.pid) if header.pid else time.monotonic() < end:
             if waits:
+                if self._fs.abandon(task):
+                    break
                 self._fs.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)
         self._released.add(unique)

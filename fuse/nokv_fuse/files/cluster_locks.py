@@ -39,6 +39,7 @@ from nokv_fuse.files.cached_locks import CachedLocks
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import GUARD, Handle
 from nokv_fuse.files.lock_reclaims import LockReclaims
+from nokv_fuse.files.lock_requests import LockRequests
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.values import FAILURES, Lock, io_error, os_error
 
@@ -63,6 +64,7 @@ class Locking:
         self, requests: Requests, memory: Memory, reclaims: LockReclaims, *, caches: bool
     ) -> None:
         self.cached: Final = CachedLocks(requests, reclaims, is_on=caches)
+        self.asked: Final = LockRequests()
         self._requests = requests
         self._memory = memory
         self._reclaims = reclaims
@@ -77,7 +79,7 @@ class Locking:
     async def outwait_reclaim(self, file: File) -> None:
         """Wait until a file can get a new lock. Raises InterruptedError or EIO."""
         if self._reclaims.affects(file):
-            await self._interruptible(self._reclaims.before_lock(file))
+            await self.interruptible(self._reclaims.before_lock(file))
 
     async def lock(
         self, handle: Handle, file: File, lock: Lock, *, wait: bool, alone: bool
@@ -108,7 +110,7 @@ class Locking:
                         return await self._lock_here(handle, file, lock, wait=wait, alone=is_alone)
                     return await self._lock_after_close(handle, file, lock, wait=wait)
                 except _LapsedError as lapse:
-                    await self._interruptible(self._reclaims.release_rest(file, lapse.session))
+                    await self.interruptible(self._reclaims.release_rest(file, lapse.session))
 
         try:
             await after_recall(attempt, self._pause)
@@ -215,7 +217,7 @@ class Locking:
                 released = self._memory.progress()
             if not wait:
                 raise LockHeld
-            await self._interruptible(released)
+            await self.interruptible(released)
 
     async def _request(self, file: File, lock: Lock, *, wait: bool) -> tuple[Session, LockSet]:
         """Ask the cluster for a lock, in the session that holds the others of the file."""
@@ -244,13 +246,13 @@ class Locking:
         session = core.session_now
         if session is not None and session.valid:
             return session
-        return await self._interruptible(self._requests.session(at))
+        return await self.interruptible(self._requests.session(at))
 
     async def _wait(self, session: Session, lock: Lock, answer: LockSet) -> None:
         """Wait until a queued lock is granted."""
         place = LockWait(answer.view, answer.inode, lock.owner, answer.ticket)
         try:
-            granted = await self._interruptible(session.lock_waits.wait(place))
+            granted = await self.interruptible(session.lock_waits.wait(place))
         except SessionExpired:
             raise _LapsedError(session) from None
         except InterruptedError:
@@ -274,9 +276,9 @@ class Locking:
         return isinstance(result, Result) and expect(result.value, LockSet).granted
 
     async def _pause(self, pause_s: float) -> None:
-        await self._interruptible(asyncio.sleep(pause_s))
+        await self.interruptible(asyncio.sleep(pause_s))
 
-    async def _interruptible(self, work: Awaitable[T]) -> T:
+    async def interruptible(self, work: Awaitable[T]) -> T:
         """Return the result of `work`. Raises InterruptedError after `interrupt`."""
         task, waiting = asyncio.current_task(), asyncio.ensure_future(work)
         self._waiting[task] = waiting

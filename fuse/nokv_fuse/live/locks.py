@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
+from contextlib import suppress
 
 from nokv.errors import Stale
 from nokv.types.locks import LockKind
 from nokv_fuse.files.file import File
+from nokv_fuse.files.handles import Handle
 from nokv_fuse.live.context import Context
 from nokv_fuse.values import Lock, os_error
 
@@ -26,6 +28,17 @@ class FileLocks(Context):
                 raise os_error(errno.ENOLCK)
             return
         opened, file = self.table.use(handle)
+        while (earlier := self.locking.asked.abandoned(file, lock)) is not None:
+            await self.locking.interruptible(asyncio.wait({earlier}))
+        with self.locking.asked.running(file, lock) as request:
+            try:
+                await self._lock(opened, file, lock, wait=wait)
+            finally:
+                if request.is_abandoned:
+                    with suppress(OSError):
+                        await self.locking.unlock(file, lock)
+
+    async def _lock(self, opened: Handle, file: File, lock: Lock, *, wait: bool) -> None:
         await self.locking.outwait_reclaim(file)
         if file.node.is_retired:
             message = "the file was replaced while it was open"
@@ -64,6 +77,10 @@ class FileLocks(Context):
     def interrupt(self, request: asyncio.Task[None]) -> None:
         """Fail a request with EINTR if it waits for a lock."""
         self.locking.interrupt(request)
+
+    def abandon(self, request: asyncio.Task[None]) -> bool:
+        """Let a request release the lock that it gets. Return False if that is not safe."""
+        return self.locking.asked.abandon(request)
 
     async def test_lock(self, handle: int, lock: Lock) -> Lock | None:
         """Return a lock that conflicts with another one, or None."""

@@ -79,6 +79,8 @@ class ReadWrite(StatFs):
             clear_set_id: clear the set-id bits.
             mapped: the kernel writes back pages of a mapping.
         """
+        if mapped:
+            await self.table.get(handle)[1].check_mappings()
         opened, file = await self.table.ready(handle, writes=True)
         opened.check_write()
         if not data:
@@ -116,6 +118,8 @@ class ReadWrite(StatFs):
         self, handle: int, offset: int, data: Data, *, clear_set_id: bool, mapped: bool = False
     ) -> bool:
         """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
+        if mapped and self.table.get(handle)[1].may_have_lost_mapping:
+            return False
         opened, file = self.table.use(handle)
         node, contents, n_bytes = file.node, file.contents, len(data)
         if opened.error or file.was_locked or contents.unnamed or contents.attr.flags:

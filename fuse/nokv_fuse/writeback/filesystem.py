@@ -199,8 +199,9 @@ class WriteBackFilesystem(Filesystem):
         clear_set_id: bool,
         mapped: bool = False,
     ) -> int:
-        del mapped  # write-back merges no pages
         opened, file = self.live.table.get(handle)
+        if mapped:  # otherwise it is like any write, because write-back merges no pages
+            await file.check_mappings()
         in_overlay = partial(self._files.write, append=append, clear_set_id=clear_set_id)
         live = partial(
             self.live.write, handle, offset, data, append=append, clear_set_id=clear_set_id
@@ -255,7 +256,8 @@ class WriteBackFilesystem(Filesystem):
     # ------------------------------------------------------------ locks
 
     async def lock(self, handle: int, lock: Lock, *, wait: bool) -> None:
-        await self.journal.drain()
+        drained = self.journal.drain()
+        await (self.live.locking.interruptible(asyncio.shield(drained)) if wait else drained)
         await self.live.lock(handle, lock, wait=wait)
 
     async def unlock(self, handle: int, lock: Lock) -> None:
@@ -267,6 +269,9 @@ class WriteBackFilesystem(Filesystem):
 
     def interrupt(self, request: asyncio.Task[None]) -> None:
         self.live.interrupt(request)
+
+    def abandon(self, request: asyncio.Task[None]) -> bool:
+        return self.live.abandon(request)
 
     # ------------------------------------------------------------ fast paths
 
@@ -291,7 +296,8 @@ class WriteBackFilesystem(Filesystem):
     def write_at_once(
         self, handle: int, offset: int, data: Data, *, clear_set_id: bool, mapped: bool = False
     ) -> bool:
-        del mapped
+        if mapped and self.live.table.get(handle)[1].may_have_lost_mapping:
+            return False
         try:
             self._files.write(handle, offset, data, append=False, clear_set_id=clear_set_id)
         except NotDelegated:

@@ -162,6 +162,62 @@ def test_a_lock_that_waits_for_a_reclaim_can_be_interrupted() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("asks_again", [False, True])
+def test_an_abandoned_request_releases_only_its_own_lock(*, asks_again: bool) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        _, holder = await make(here, b"f")
+        other, sent = await open_(there, b"f"), asyncio.Event()
+        cluster.refuse = lambda _: sent.set() or NotReady("the cluster is away")
+        calls = [asyncio.create_task(here.lock(holder, FLOCK, wait=True))]
+        await sent.wait()
+        assert here.abandon(calls[0])
+        if asks_again:
+            calls.append(asyncio.create_task(here.lock(holder, FLOCK, wait=True)))
+            await queued(here)
+        cluster.refuse = lambda _: None
+        await asyncio.gather(*calls)
+        assert (await there.test_lock(other, FLOCK) is not None) == asks_again
+
+    run(test)
+
+
+def test_a_holder_cannot_abandon_a_request() -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, _: LiveFilesystem) -> None:
+        (_, holder), sent = await make(here, b"f"), asyncio.Event()
+        await here.lock(holder, SHARED, wait=False)
+        cluster.refuse = lambda _: sent.set() or NotReady("the cluster is away")
+        upgrade = asyncio.create_task(here.lock(holder, SHARED._replace(write=True), wait=True))
+        await sent.wait()
+        assert not here.abandon(upgrade)
+        cluster.refuse = lambda _: None
+        await upgrade
+
+    run(test)
+
+
+def test_an_overtaken_mapping_is_not_stored_through_another_handle() -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
+        await make(here, b"f")
+        holder, other = await open_(here, b"f"), await open_(there, b"f")
+        await here.lock(holder, FLOCK, wait=False)
+        refuse_reclaims(cluster)
+        lapse(cluster, here)
+        await there.lock(other, FLOCK, wait=False)
+        await write(there, other, 0, b"new")
+        await there.fsync(other)
+        cluster.refuse = lambda _: None
+        with pytest.raises(OSError, match=EIO):
+            await here.fsync(holder)
+        later = await open_(here, b"f")
+        with pytest.raises(OSError, match=EIO):
+            await here.write(later, 0, b"old", append=False, clear_set_id=False, mapped=True)
+        with pytest.raises(OSError, match=EIO):
+            await here.fsync(later)
+        assert await there.read(await open_(there, b"f"), 0, 9) == b"new"
+
+    run(test)
+
+
 def test_locks_are_lost_and_released_after_the_deadline() -> None:
     async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, holder = await make(here, b"f")
