@@ -66,6 +66,8 @@ class Epoch:
         self.copies: dict[int, PageCopy] = {}
         self.written: dict[int, int] = {}
         """The mask of the bytes that write(2) has set since the base, by page."""
+        self.lost: set[int] = set()
+        """Pages with bytes whose publish has failed. A program may set these bytes again."""
         self.is_dropped = False
 
     def has(self, page: int) -> bool:
@@ -98,6 +100,8 @@ class Epoch:
     def mapped_page(self, page: int) -> MappedPage:
         """Return what a merge must know of a page."""
         base = self.copies.get(page) or (self.body if page < FAR_PAGE else None)
+        if page in self.lost:
+            base = None
         return MappedPage(self.number, base, self.written.get(page, 0))
 
 
@@ -196,6 +200,15 @@ class Bases:
         epoch.copies = {n: one for n, one in epoch.copies.items() if n in touched or n >= end}
         touched.update(epoch.copies)
         epoch.written = {n: one for n, one in epoch.written.items() if n in touched}
+
+    def note_loss(self, lost: Unpublished, dirty: Unpublished | None) -> None:
+        """Forget the bases that contain the bytes of a failed publish. An epoch must end next."""
+        for start, end in lost.ranges.spans(0, lost.end):
+            for page in pages_of(start, end - start):
+                if (epoch := self._epoch_of(page)) is not None:
+                    epoch.lost.add(page)
+                if dirty is not None and page in dirty.mapped:
+                    dirty.mapped[page] = dirty.mapped[page]._replace(base=None)
 
     def begin_epoch(self) -> Epoch:
         """Note that another machine has changed the file. Return the epoch that has ended."""

@@ -13,6 +13,7 @@ import pytest
 from tests.unit.client.loopback import client
 from tests.unit.fuse.calls import ROOT
 
+from nokv.errors import NoSpace
 from nokv.types.commands import Publish
 from nokv_fuse.files import page_bases
 from nokv_fuse.files.page_merge import merged
@@ -154,6 +155,22 @@ def test_random_writers_keep_their_bytes(seed: int, monkeypatch, *, is_far: bool
 
     stored = run(test, 3)
     assert [n for n, byte in enumerate(wanted) if stored[n] != byte] == []
+
+
+@pytest.mark.allow_logs("changes of .* were lost")
+def test_a_value_after_a_failed_publish_is_not_torn() -> None:
+    async def test(cluster, machine: Machine, other: Machine) -> None:
+        await machine.store(0, b"AB")
+        cluster.refuse = lambda one: NoSpace() if isinstance(one.op, Publish) else None
+        with pytest.raises(OSError):  # noqa: PT011
+            await machine.msync()
+        cluster.refuse = lambda _: None
+        await other.store(9, b"x")
+        await other.msync()
+        await machine.store(0, b"AZ")
+        await machine.msync()
+
+    assert run(test)[:10] == b"AZ" + bytes(7) + b"x"
 
 
 def test_a_single_writer_fetches_no_base_and_keeps_no_copy() -> None:

@@ -111,8 +111,7 @@ class _Judge:
         shown = {}
         for index in range(max(len(old), len(new))):
             was, now = _at(old, index), _at(new, index)
-            is_own = self._facts.record.mapped_by.get(index) is client
-            if was == now or (is_own and self._facts.may_tear(client, place, now_s)):
+            if was == now:
                 continue
             last_s = self._shown.get((client, place, index), 0.0)
             unused = [one for one in own if one.begun_s > last_s]
@@ -229,11 +228,7 @@ class _Judge:
         if call.error is not None:
             return
         stored_s, sync = self._stored_s(change), change.synced_by
-        if (
-            sync
-            and stored_s > sync.done_s
-            and not facts.may_tear(call.client, change.place, sync.done_s)
-        ):
+        if sync and stored_s > sync.done_s:
             yield f"This was not stored:\n  {call}\nwhen this succeeded:\n  {sync}"
         flush = change.flushed_by
         is_early = flush is not None and stored_s > flush.done_s

@@ -99,7 +99,7 @@ class Facts:
         harmed_s = self.record.harmed_s
         if client.writes_back:  # After a loss, all calls fail.
             from_s = 0.0
-        if place == self.record.mapped:  # See `may_tear`.
+        if place == self.record.mapped:  # A failed publish leaves pages without a base.
             from_s = 0.0
         outages = Harm.NO_CLUSTER, Harm.NO_STORE, Harm.REFUSALS
         away_s = harmed_s(None, from_s - client.wait_s, to_s, *outages)
@@ -112,15 +112,6 @@ class Facts:
             one_s <= to_s and self.unharmed_s(one_s, from_s) < ANSWER_S
             for one_s in self._fenced_s(client, place)
         )
-
-    def may_tear(self, client: Client | None, place: Place, to_s: float) -> bool:
-        """Return whether a merge may store only a part of a cell that a mount has changed.
-
-        After a failed publish, the lost bytes remain the base of their page. A byte that a program
-        sets to its lost value then counts as unchanged.
-        """
-        is_mapped = client is not None and place == self.record.mapped
-        return is_mapped and self.may_lose(client, place, 0.0, to_s)
 
     def _fenced_s(self, client: Client, place: Place | None) -> list[float]:
         """Return when the cluster has refused to continue locks or write-back, with good reason."""
