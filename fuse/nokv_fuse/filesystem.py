@@ -204,7 +204,7 @@ class Filesystem(Protocol):
 
     # ------------------------------------------------------------ locks
 
-    async def lock(self, handle: int, lock: Lock, *, wait: bool) -> None:
+    async def lock(self, handle: int, lock: Lock, *, wait: bool, uid: int = 0) -> None:
         """Lock a range of a file."""
         raise ReadOnly
 
@@ -294,6 +294,14 @@ class Filesystem(Protocol):
 
     async def removed_directory(self, node: int) -> Entry | None:
         """After a request raised Stale, return a directory that was removed, and not replaced."""
+        return None
+
+    def directory_of(self, node: int) -> int:
+        """Return the directory of a file, or else the node itself."""
+        return node
+
+    def path_of(self, node: int) -> str | None:
+        """Return the path of a node in the mount, if it is known."""
         return None
 
     def stats(self) -> Stats:

@@ -126,6 +126,11 @@ def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:
     return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
 
 
+def agent_of(directory: str) -> str:
+    """Return how the client of a mount describes itself to the cluster."""
+    return f"nokv-mount/{os.uname().nodename} {os.fsencode(directory).decode(errors='replace')}"
+
+
 def with_token(how: Settings, caller: Caller) -> Settings:
     """Return the settings with which all processes act as the caller's token, if it has one.
 

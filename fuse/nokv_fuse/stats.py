@@ -56,6 +56,24 @@ class ReaderStats(Struct):
     """Readers that died, or were killed because they were silent."""
 
 
+class BusyProcess(Struct):
+    """A thread that uses the mount."""
+
+    uid: int
+    pid: int
+    """The id of the thread; 0 outside of the mount's PID namespace, and for the kernel."""
+    requests: int
+
+
+class Busiest(Struct):
+    """The origins of most requests in the last minute, each with their number."""
+
+    users: list[tuple[int, int]]
+    processes: list[BusyProcess]
+    directories: list[tuple[str, int]]
+    """Only for root and the mount's own user. Others get only their own requests."""
+
+
 class Stats(Struct, kw_only=True):
     """The state of a mount, and what it did since its start."""
 
@@ -104,3 +122,4 @@ class Stats(Struct, kw_only=True):
     version: str = ""
     """Of the serving process; empty for 0.4.0 and older."""
     shared_cache: SharedCounts | None = None
+    busiest: Busiest | None = None

@@ -21,7 +21,7 @@ from nokv.errors import (
     WindowFull,
 )
 from nokv.types.limits import LOCK_OFFSET_END
-from nokv.types.locks import TO_THE_END, HeldRange, LockKind
+from nokv.types.locks import TO_THE_END, LockKind
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Attr, Caller
 
 ROOT_NODE: Final = 1
@@ -162,11 +162,6 @@ class Lock(NamedTuple):
     def length(self) -> int:
         """Number of bytes, as `nokv.types.locks` has it."""
         return TO_THE_END if self.end == LOCK_OFFSET_END else self.end - self.start
-
-    @property
-    def held_range(self) -> HeldRange:
-        """The form in which the cluster gets the locks of programs."""
-        return HeldRange(self.owner, self.write, self.start, self.length, self.pid)
 
     def overlaps(self, other: Lock) -> bool:
         """Return whether both are of one kind and have a byte in common."""

@@ -18,6 +18,7 @@ from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
+from nokv.types.clients import EvictClient
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
 from nokv.types.delegations import OWN_MAX
@@ -126,6 +127,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.StageDrop: publishing.stage_drop,
     c.OpenSession: sessions_maintenance.open_session,
     c.ExpireSession: sessions_maintenance.expire_session,
+    EvictClient: sessions_maintenance.evict_client,
     c.LeaseUploads: sessions_maintenance.lease_uploads,
     c.PinView: sessions_maintenance.pin_view,
     c.UnpinView: sessions_maintenance.unpin_view,

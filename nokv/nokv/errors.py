@@ -55,6 +55,7 @@ class Remedy(StrEnum):
     RECURSE_OR_CLONE = "copy it with recursive=True, or at once with clone"
     RECURSE_OR_PUBLISH = "copy it with recursive=True, or with publish_tree"
     REPLACE = "replace it with replace=True"
+    RESTART = "start the program again, or mount again"
     RESTORE_ELSEWHERE = "say where to restore it to"
     SKIP_SPECIAL = "skip it: skip_special=True"
 

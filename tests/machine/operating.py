@@ -18,6 +18,7 @@ from nokv.types.certificates import (
     ListRevoked,
     RevokeCertificate,
 )
+from nokv.types.clients import ClientRecord, EvictClient
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import RENEWAL_FORMAT, REVOKED_FORMAT, SECRET_FORMAT, TOKEN_LIMITS_FORMAT
 from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
@@ -71,6 +72,17 @@ class OperatorMachine(NamespaceMachine):
             serial = draw.often(("", "", "0", "a1"), ("01", "A", "f" * 41))
             self._operate(draw, RevokeCertificate(draw.often(NAMES, BAD_NAMES), serial))
             self.world.read(ROOT, ListRevoked(draw.one((0, 0, 1, -1))))
+
+    @rule
+    def evict_client(self, draw: Drawing) -> None:
+        if self.world.model.state.format >= EvictClient.SINCE:
+            ids = ("a" * 12, "b" * 12)
+            for _ in range(2):
+                opening = c.OpenSession(
+                    bytes([draw.number(100, 110)]) * 16, 10**9, 0, ClientRecord(draw.one(ids))
+                )
+                self._operate(draw, opening)
+            self._operate(draw, EvictClient(draw.often(ids, ("", "A" * 12))))
 
     @rule
     def change_secret(self, draw: Drawing) -> None:

@@ -43,6 +43,7 @@ from nokv.types.certificates import (
     ListRevoked,
     RevokeCertificate,
 )
+from nokv.types.clients import EvictClient, ListLocks
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
@@ -679,6 +680,7 @@ ALLOWED: dict[type, Builder] = {
     shards.Route: lambda d: shards.Route(d.address(is_directory)),
     shards.ListPlaced: lambda _: shards.ListPlaced(),
     delegations.GetDelegation: lambda d: delegations.GetDelegation(d.address(is_directory), 77),
+    ListLocks: lambda d: ListLocks(d.address(is_directory)),
     GetWriteBack: lambda d: GetWriteBack(d.address(is_directory)),
     merges.GetSides: _get_sides,
     merges.CompareFiles: _compare_files,
@@ -734,6 +736,7 @@ REFUSED: dict[type, Builder] = {
     ),
     BeginSecretChange: lambda _: BeginSecretChange(0, bytes(32), b"n" * 32),
     FinishSecretChange: lambda _: FinishSecretChange(1, b"n" * 32),
+    EvictClient: lambda _: EvictClient("0" * 12),
     RevokeCertificate: lambda _: RevokeCertificate("laptop"),
     tokens.RevokeToken: lambda _: tokens.RevokeToken("agent"),
     tokens.ExtendToken: lambda _: tokens.ExtendToken("agent", 0),

@@ -347,11 +347,11 @@ async def _getlk(fs: Filesystem, _: Who, __: int, args: protocol.Lock) -> bytes:
     return protocol.encode_lock(found.start, found.end - 1, kind, found.pid)
 
 
-async def _setlk(fs: Filesystem, _: Who, __: int, args: protocol.Lock, *, wait: bool) -> Answer:
+async def _setlk(fs: Filesystem, who: Who, _: int, args: protocol.Lock, *, wait: bool) -> Answer:
     if args.type == fcntl.F_UNLCK:
         await fs.unlock(args.handle, _range(args))
         return Answer(b"")
-    await fs.lock(args.handle, _range(args), wait=wait)
+    await fs.lock(args.handle, _range(args), wait=wait, uid=who.uid)
     return Answer(b"", undo=partial(fs.unlock, args.handle, _range(args)))
 
 

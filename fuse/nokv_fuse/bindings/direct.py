@@ -30,6 +30,7 @@ from nokv.mounts import (
     pid_namespace,
 )
 from nokv.objects.interface import Data
+from nokv_fuse.bindings.busiest import RequestCounts
 from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, Answer, in_removed_directory, sized
 from nokv_fuse.bindings.crashes import Loss, may_repeat
 from nokv_fuse.bindings.metrics import READ, Metrics
@@ -37,6 +38,7 @@ from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.protocol import RESENT, Opcode
+from nokv_fuse.stats import Busiest
 from nokv_fuse.values import ROOT_NODE, TREE_BITS, Reported, Who, io_error
 
 LOCKING: Final = frozenset({Opcode.GETLK, Opcode.SETLK, Opcode.SETLKW})
@@ -92,7 +94,13 @@ class Readers(Protocol):
         """Give all requests back, and end."""
 
 
-def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> bytes:
+def own_xattr(
+    name: bytes,
+    metrics: Metrics,
+    fs: Filesystem,
+    squash: str,
+    busiest: Callable[[], Busiest | None] = lambda: None,
+) -> bytes:
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
         return str(os.getpid()).encode()
@@ -102,7 +110,7 @@ def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> byt
         return pid_namespace()
     if name == SQUASH_XATTR.encode():
         return squash.encode()
-    return msgspec.json.encode(metrics.stats(fs))
+    return msgspec.json.encode(msgspec.structs.replace(metrics.stats(fs), busiest=busiest()))
 
 
 def _code_of(error: Exception) -> int:
@@ -145,6 +153,7 @@ class Binding:
         self._all_nodes = snapshots or fs
         self._reply = reply
         self.metrics: Final = metrics or Metrics()
+        self._counts = RequestCounts(fs.directory_of)
         self._running: dict[int, tuple[protocol.Header, asyncio.Task[None]]] = {}
         self._released: set[int] = set()
         """Running requests whose callers were killed or interrupted, and got their answer."""
@@ -184,6 +193,7 @@ class Binding:
             return
         if (header.unique >= RESENT or self.loss) and self._refuse(header, arguments):
             return
+        self._counts.add(header.uid, header.pid, header.node)
         if self.readers and header.opcode == READ and self.readers.offer(header, arguments):
             return
         self._start(header, arguments)
@@ -270,7 +280,9 @@ class Binding:
         if wanted.name not in OWN_XATTRS:
             return False
         unique = header.unique
-        value = own_xattr(wanted.name, self.metrics, self._fs, self._squash)
+        only_uid = None if header.uid in {0, os.geteuid()} else header.uid
+        busiest = partial(self._counts.busiest, self._fs.path_of, only_uid)
+        value = own_xattr(wanted.name, self.metrics, self._fs, self._squash, busiest)
         try:
             self._reply(unique, sized(value, wanted.size), 0)
         except OSError as error:  # the buffer is too small

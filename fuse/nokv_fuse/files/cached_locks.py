@@ -16,7 +16,7 @@ from typing import Final
 from nokv.client.inner import Core, Session, expect
 from nokv.errors import NokvError
 from nokv.types.commands import Op
-from nokv.types.formats import CACHED_LOCKS_FORMAT
+from nokv.types.formats import CACHED_LOCKS_FORMAT, CLIENTS_FORMAT
 from nokv.types.limits import CACHED_RANGES_MAX
 from nokv.types.locks import CacheLock, LockKind, LockSet, ReturnLock
 from nokv.types.results import Result
@@ -124,11 +124,9 @@ class CachedLocks:
         cached = self.files.get(file)
         if cached is None:
             return
-        held = tuple(
-            one.held_range
-            for one in file.locks.held
-            if one.kind == LockKind.RECORD and not file.contents.unnamed
-        )
+        locks = () if file.contents.unnamed else file.locks.held
+        with_users = cached.core.router.format >= CLIENTS_FORMAT
+        held = file.locks.ranges(locks, LockKind.RECORD, with_users=with_users)
         op = ReturnLock(file.at.view, file.at.inode, cached.owner, held)
         try:
             while True:

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 from nokv.client.inner import Core, Session, after_recall, expect
 from nokv.errors import LockHeld, SessionExpired, Stale
 from nokv.types.commands import Op
-from nokv.types.formats import CACHED_LOCKS_FORMAT
+from nokv.types.formats import CACHED_LOCKS_FORMAT, CLIENTS_FORMAT
 from nokv.types.limits import LOCK_OFFSET_END
 from nokv.types.locks import (
     CancelLock,
@@ -227,6 +227,7 @@ class Locking:
             *(at, lock.kind, lock.owner, lock.write),
             *(lock.start, lock.length, wait, lock.pid),
             polls=core.router.format >= CACHED_LOCKS_FORMAT,
+            uid=file.locks.uids.get(lock.owner) if core.router.format >= CLIENTS_FORMAT else None,
         )
 
         def undo(result: Result) -> Op:

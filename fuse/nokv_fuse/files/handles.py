@@ -16,16 +16,19 @@ still believe that they hold a lock, which another machine may have.
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterable
 from math import inf
 from typing import Final
 
 from msgspec import Struct
 
-from nokv.types.locks import CACHE_QUIET_S, LockKind
+from nokv.types.locks import CACHE_QUIET_S, HeldRange, LockKind
 from nokv_fuse.values import Lock
 
 GUARD: Final = Lock(LockKind.RECORD, 0, 1 << 62, (1 << 62) + 1)
 """The lock with which a mount reserves a file for its own programs."""
+
+USERS_MAX: Final = 1024
 
 OFTEN_S: Final = 1.0
 """A file gets a cached lock at the third record lock within this time."""
@@ -107,6 +110,25 @@ class Locks(Struct):
     """The handles that locked or wrote the file since it was free."""
     guarded: bool = False
     """Whether the mount holds the cluster's GUARD lock, and so grants locks locally."""
+    uids: dict[int, int] = {}
+    """The user of each recent owner, for `nokv locks`."""
+
+    def note_user(self, owner: int, uid: int) -> None:
+        """Remember the user of an owner that asks for a lock."""
+        if len(self.uids) >= USERS_MAX:
+            del self.uids[next(iter(self.uids))]
+        self.uids[owner] = uid
+
+    def ranges(
+        self, locks: Iterable[Lock], kind: LockKind, *, with_users: bool
+    ) -> tuple[HeldRange, ...]:
+        """Return the locks of a kind in the form that the cluster gets."""
+        uids = self.uids if with_users else {}
+        return tuple(
+            HeldRange(one.owner, one.write, one.start, one.length, one.pid, uids.get(one.owner))
+            for one in locks
+            if one.kind == kind
+        )
 
     def conflict(self, wanted: Lock) -> Lock | None:
         """Return a conflicting lock of another program of this mount, or None."""

@@ -19,7 +19,7 @@ from typing import Any, Final
 from nokv.client.inner import Core, Session
 from nokv.errors import LockHeld, ResultTooLarge, Stale
 from nokv.types.formats import RECLAIM_FORMAT
-from nokv.types.locks import HeldRange, LockKind, ReclaimLocks
+from nokv.types.locks import LockKind, ReclaimLocks
 from nokv.types.values import At
 from nokv_fuse.files.file import File, Shared
 from nokv_fuse.files.handles import GUARD, Handle
@@ -227,10 +227,6 @@ def _claim(file: File, old: Session) -> ReclaimLocks:
     if file.lock_session is not old:
         return ReclaimLocks(file.at, old.id)
     held = [GUARD] if file.locks.guarded else file.locks.held
-
-    def ranges(kind: LockKind) -> tuple[HeldRange, ...]:
-        return tuple(one.held_range for one in held if one.kind == kind)
-
     has_changes = bool(file.contents.changes) or file.node.is_named(b"-wal")
-    records, flocks = ranges(LockKind.RECORD), ranges(LockKind.FLOCK)
+    records, flocks = (file.locks.ranges(held, kind, with_users=True) for kind in LockKind)
     return ReclaimLocks(file.at, old.id, records, flocks, has_changes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from nokv.client.inner import join
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.locks import FileLocks
 from nokv_fuse.live.open_create import Opening
@@ -42,6 +43,20 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
         if found is None or found.last is None or not await self.tree.is_removed(found):
             return None
         return self.entries.unconfirmed(found, replace(found.last, nlink=0))
+
+    def directory_of(self, node: int) -> int:
+        """Return the directory of a file, or else the node itself."""
+        found = self.nodes.known(node)
+        return node if found is None or found.is_directory or not found.name else found.name[0]
+
+    def path_of(self, node: int) -> str | None:
+        """Return the path of a node in the mount, if it is known."""
+        if (found := self.nodes.known(node)) is None:
+            return None
+        if found is self.nodes.root:
+            return "/"
+        place = self.nodes.place(found.name)
+        return None if place is None else join(place[1]).decode(errors="replace")
 
     def stats(self) -> Stats:
         """Return the state of caches and connections."""

@@ -18,7 +18,7 @@ from nokv_fuse.values import Lock, os_error
 class FileLocks(Context):
     """The operations on locks. `Locking` sets them in the cluster."""
 
-    async def lock(self, handle: int, lock: Lock, *, wait: bool) -> None:
+    async def lock(self, handle: int, lock: Lock, *, wait: bool, uid: int = 0) -> None:
         """Lock a range of a file. See `Locking.lock`.
 
         Nobody writes to the files of a snapshot, so all locks to read them are granted.
@@ -30,6 +30,7 @@ class FileLocks(Context):
         opened, file = self.table.use(handle)
         while (earlier := self.locking.asked.abandoned(file, lock)) is not None:
             await self.locking.interruptible(asyncio.wait({earlier}))
+        file.locks.note_user(lock.owner, uid)
         with self.locking.asked.running(file, lock) as request:
             try:
                 await self._lock(opened, file, lock, wait=wait)

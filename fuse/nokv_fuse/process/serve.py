@@ -163,6 +163,7 @@ def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -
             "agreed": device.agreed,
             "is_frozen": is_immutable,
             "deadline_s": core.config.deadline_s,
+            "client_id": core.config.client_id,
             **cache,
         }
     )

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import logging
 import os
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 from nokv.client import AsyncClient, ClientConfig, connect
@@ -28,7 +30,7 @@ from nokv_fuse.process.keeper_channel import KeeperChannel
 from nokv_fuse.process.serve import answer, metrics_server, serve_when_possible
 from nokv_fuse.process.signals import BUSY_POLL_S, Stopper
 from nokv_fuse.process.succession import Succession
-from nokv_fuse.settings import LATER_FIELDS, Settings, limits_of, raise_file_limit
+from nokv_fuse.settings import LATER_FIELDS, Settings, agent_of, limits_of, raise_file_limit
 from nokv_fuse.snapshot.lease import keep_renewing
 from nokv_fuse.values import FAILURES, ROOT_NODE
 
@@ -113,7 +115,14 @@ async def _inherit(
     how = Settings(**start["how"])
     raise_file_limit()
     limits = limits_of(how.wait_s, write_back=how.write_back)
-    config = ClientConfig(deadline_s=start["deadline_s"], agent=f"nokv-cli:{os.getpid()}", **limits)
+    config = ClientConfig(
+        deadline_s=start["deadline_s"], agent=agent_of(start["directory"]), **limits
+    )
+    # A mount that 0.5.0 has started has no id, so each of its successors derives the same one.
+    derived = hashlib.sha256(
+        f"{config.agent} {start['device']} {os.getppid()}".encode()
+    ).hexdigest()
+    config = replace(config, client_id=start.get("client_id", derived[:12]))
     addresses = dict.fromkeys([*how.cluster.split(","), *tables.start.addresses])
     limit_s = min(CONNECT_S, how.wait_s)
     try:

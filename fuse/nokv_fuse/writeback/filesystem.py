@@ -255,10 +255,10 @@ class WriteBackFilesystem(Filesystem):
 
     # ------------------------------------------------------------ locks
 
-    async def lock(self, handle: int, lock: Lock, *, wait: bool) -> None:
+    async def lock(self, handle: int, lock: Lock, *, wait: bool, uid: int = 0) -> None:
         drained = self.journal.drain()
         await (self.live.locking.interruptible(asyncio.shield(drained)) if wait else drained)
-        await self.live.lock(handle, lock, wait=wait)
+        await self.live.lock(handle, lock, wait=wait, uid=uid)
 
     async def unlock(self, handle: int, lock: Lock) -> None:
         return await self.live.unlock(handle, lock)
@@ -329,6 +329,12 @@ class WriteBackFilesystem(Filesystem):
         await self.live.follow_top()
         if was_delegable:
             await self.journal.follow(root.at)
+
+    def directory_of(self, node: int) -> int:
+        return self.live.directory_of(node)
+
+    def path_of(self, node: int) -> str | None:
+        return self.live.path_of(node)
 
     def stats(self) -> Stats:
         journal = self.journal

@@ -16,6 +16,7 @@ from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
+from nokv.types.clients import EvictClient
 from nokv.types.commands import INTERNAL_OPS, Command, EndBackup, ExpireSession, OpenSession
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
@@ -44,6 +45,7 @@ _SESSIONLESS: tuple[type, ...] = (
     SetHistory,
     RecordMoment,
     RevokeCertificate,
+    EvictClient,
     BeginSecretChange,
     FinishSecretChange,
     SetStreaming,

@@ -256,6 +256,9 @@ class State:
     next_session: int = 1
     next_view: int = ROOT_VIEW + 1
     sessions: dict[int, Session] = field(default_factory=dict)
+    clients: dict[int, str] = field(default_factory=dict)
+    """Living session -> the id of its client."""
+    evicted: frozenset[str] = frozenset()
     pins: dict[Pin, tuple[int, Forest]] = field(default_factory=dict)
     """Pin -> (its session, a copy of the view)."""
     bodies: dict[BodyKey, tuple[Shown, ...]] = field(default_factory=dict)
@@ -339,6 +342,7 @@ class State:
             snapshots=dict(self.snapshots),
             schedules=dict(self.schedules),
             sessions={number: session.copy() for number, session in self.sessions.items()},
+            clients=dict(self.clients),
             pins=dict(self.pins),
             bodies=dict(self.bodies),
             objects=dict(self.objects),

@@ -20,6 +20,7 @@ from nokv.types.admin_secrets import BeginSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
+from nokv.types.clients import EvictClient
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
 from nokv.types.delegations import Delegate
 from nokv.types.inline import RANGES_MAX, MoveClosed, MoveInline
@@ -214,6 +215,9 @@ def _check_operator(op: c.Op | c.InnerOp) -> None:
     match op:
         case BeginSecretChange():
             admin_secrets.check(op)
+        case EvictClient() if len(op.client) != 12 or set(op.client) - set("0123456789abcdef"):
+            message = "no id of a client"
+            raise InvalidArgument(message)
         case RevokeCertificate():
             certificates.check(op)
         case CreateToken() | ExtendToken() | RevokeToken():

@@ -16,7 +16,6 @@ from nokv.errors import (
     Stale,
     UnknownSession,
 )
-from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.limits import (
     CACHED_BESIDE_MAX,
     LOCK_OFFSET_END,
@@ -204,10 +203,10 @@ def return_lock(step: Step, op: ReturnLock) -> Done:
     return Done()
 
 
-def end_locks(step: Step, session: int) -> None:
-    """End the locks of a session. If the leader expires it, they can be reclaimed."""
+def end_locks(step: Step, session: int, *, may_reclaim: bool) -> None:
+    """End the locks of a session."""
     tables = step.state.locks
-    if step.session is None and step.state.format >= RECLAIM_FORMAT:
+    if may_reclaim:
         for key in sorted({place[:2] for place, table in tables.items() if table.count(session)}):
             records, flocks = (tables.get((*key, kind), Table()).copy() for kind in LockKind)
             step.state.lost_locks[session, key] = Lost((records, flocks))

@@ -11,12 +11,15 @@ from nokv.errors import (
     PredicateFailed,
     ResultTooLarge,
     Stale,
+    TokenRefused,
     TooLarge,
 )
 from nokv.types import commands as c
+from nokv.types.clients import EvictClient
 from nokv.types.damage import DAMAGED_MAX, MarkDamaged
 from nokv.types.encryption import SetKmsKey
 from nokv.types.events import EventKind
+from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.gc import ForgetPins
 from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
 from nokv.types.mount_caches import SetMountCaches
@@ -80,13 +83,27 @@ def _check_path(step: Step, predicate: c.LeadsTo) -> None:
 
 def open_session(step: Step, op: c.OpenSession) -> SessionOpened:
     """Open a session, or repeat the answer for a nonce that is already known."""
+    if op.client is not None and op.client.id in step.state.evicted:
+        message = "an evicted client"
+        raise TokenRefused(message)
     for known in step.state.sessions.values():
         if known.nonce == op.nonce:
             return SessionOpened(known.number, known.ttl_ns, known.opened)
     number = step.state.owner_epochs[-1] << 32 | step.state.next_session
     step.state.next_session += 1
     step.state.sessions[number] = Session(number, op.nonce, op.ttl_ns, step.version, step.version)
+    if op.client is not None:
+        step.state.clients[number] = op.client.id
     return SessionOpened(number, op.ttl_ns, step.version)
+
+
+def evict_client(step: Step, op: EvictClient) -> Done:
+    """End the sessions of a client without lost locks, and refuse its further ones."""
+    state = step.state
+    for session in [one for one, client in state.clients.items() if client == op.client]:
+        _end_session(step, state.sessions[session], may_reclaim=False)
+    state.evicted |= {op.client}
+    return Done()
 
 
 def expire_session(step: Step, op: c.ExpireSession) -> Done:
@@ -98,21 +115,27 @@ def expire_session(step: Step, op: c.ExpireSession) -> Done:
     if session is None:
         message = f"no session {op.target}"
         raise NotFound(message)
-    if session.died:
-        return Done()
+    if not session.died:
+        may_reclaim = step.session is None and step.state.format >= RECLAIM_FORMAT
+        _end_session(step, session, may_reclaim=may_reclaim)
+    return Done()
+
+
+def _end_session(step: Step, session: Session, *, may_reclaim: bool) -> None:
+    number = session.number
     session.died, session.died_cluster_ns = step.version, step.cluster_ns
     session.leases = ()
-    end_unfinished(step, op.target)
+    step.state.clients.pop(number, None)
+    end_unfinished(step, number)
     holds = step.state.moment_holds
-    step.state.moment_holds = {key: one for key, one in holds.items() if key[0] != op.target}
-    end_locks(step, op.target)
+    step.state.moment_holds = {key: one for key, one in holds.items() if key[0] != number}
+    end_locks(step, number, may_reclaim=may_reclaim)
     for pin, (owner, _) in list(step.state.pins.items()):
-        if owner == op.target:
+        if owner == number:
             del step.state.pins[pin]
     for key, owner in list(step.forest.staged.items()):
-        if owner == op.target:
+        if owner == number:
             step.drop(step.forest.inodes[key])
-    return Done()
 
 
 def lease_uploads(step: Step, op: c.LeaseUploads) -> Leased:

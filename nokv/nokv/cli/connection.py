@@ -414,7 +414,8 @@ def connect_to(
     from nokv.client.connect import connect
     from nokv.wire.secret import find_token
 
-    config = ClientConfig(deadline_s=deadline_s, agent=f"nokv-cli:{os.getpid()}")
+    agent = f"nokv-cli/{os.uname().nodename}:{os.getpid()}"
+    config = ClientConfig(deadline_s=deadline_s, agent=agent)
     config = dataclasses.replace(config, **(limits or {}))
     cluster, cluster_id = find_cluster(options)
     root = getattr(options, "root", "/")

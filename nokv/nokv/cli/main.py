@@ -173,6 +173,8 @@ GROUPS: Final = {
         "up": Command("nokv.cli.admin.up_down", "start a cluster on this machine"),
         "down": Command("nokv.cli.admin.up_down", "stop the cluster on this machine"),
         "status": Command("nokv.cli.admin.status", "show the role, lag and health of each node"),
+        "locks": Command("nokv.cli.admin.locks_evict", "show who holds or waits for locks"),
+        "evict": Command("nokv.cli.admin.locks_evict", "end a client's sessions, and lock it out"),
         "init": Command("nokv.cli.admin.node", "initialise a node's data directory"),
         "serve": Command("nokv.cli.admin.node", "run a node in the foreground"),
         "start": Command(

@@ -23,6 +23,7 @@ from nokv.objects.cache.disk import CacheSettings, find_cache
 from nokv.objects.interface import ObjectStore
 from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.values import Caller
+from nokv.wire.clients import with_id
 from nokv.wire.secret import TokenFile, both, find_token, is_scoped
 from nokv.wire.tls import (
     TlsFiles,
@@ -77,7 +78,7 @@ class Connecting(Unawaited):
         router = Router(
             self._addresses if known is None else known.addresses,
             cluster=self._cluster_id,
-            agent=self._config.agent,
+            agent=with_id(self._config.agent, self._config.client_id),
             rng=self._rng,
             tls=client_context(files) if files else None,
             renew_tls=None if files is None else partial(connect_context, files),

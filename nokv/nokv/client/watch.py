@@ -94,6 +94,16 @@ class Change(NamedTuple):
         """The name of the token that made the change; empty if it was made without one."""
         return self.event.by
 
+    @property
+    def uid(self) -> int | None:
+        """The user who made the change, or None. A mount stores written bytes as root."""
+        return self.event.uid
+
+    @property
+    def host(self) -> str:
+        """The machine of the client that made the change; empty if it is unknown."""
+        return self.event.host
+
 
 def kinds_of(types: Iterable[str | int]) -> tuple[int, ...]:
     """Return the numbers of kinds of changes given by name.

@@ -37,6 +37,7 @@ from nokv.state.store.txn import Txn
 from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import (
+    CLIENTS_FORMAT,
     EVENT_DETAILS_FORMAT,
     NET_QUOTA_FORMAT,
     RETENTION_FORMAT,
@@ -464,6 +465,7 @@ class Context:
                 other,
                 kept_bytes,
                 "" if self.caller.grant is None else self.caller.grant.name,
+                self.caller.uid if self.counters.format >= CLIENTS_FORMAT else None,
             )
         )
 

@@ -15,6 +15,7 @@ from nokv.state.ops import (
     cache_lock,
     certificates,
     encryption,
+    evict_client,
     maintenance,
     moments,
     mount_caches,
@@ -46,6 +47,7 @@ from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
+from nokv.types.clients import EvictClient
 from nokv.types.commands import (
     INTERNAL_OPS,
     Create,
@@ -93,6 +95,7 @@ SESSIONLESS: tuple[type, ...] = (
     SetHistory,
     RecordMoment,
     RevokeCertificate,
+    EvictClient,
     BeginSecretChange,
     FinishSecretChange,
     SetStreaming,
@@ -145,6 +148,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **retention.HANDLERS,
     **set_lock.HANDLERS,
     **cache_lock.HANDLERS,
+    **evict_client.HANDLERS,
     **reclaim_locks.HANDLERS,
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,
@@ -184,6 +188,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **backup.CHECKS,
     **set_lock.CHECKS,
     **cache_lock.CHECKS,
+    **evict_client.CHECKS,
     **reclaim_locks.CHECKS,
     **snapshot_clone.CHECKS,
     **rollback.CHECKS,

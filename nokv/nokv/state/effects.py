@@ -20,6 +20,12 @@ class SessionDead(msgspec.Struct, frozen=True):
     session: int
 
 
+class ClientEvicted(msgspec.Struct, frozen=True):
+    """The operator has locked a client out."""
+
+    client: str
+
+
 class CheckpointReached(msgspec.Struct, frozen=True):
     """Commit exactly after this entry, and digest the committed state."""
 
@@ -60,6 +66,7 @@ class DirectoryLeft(msgspec.Struct, frozen=True):
 Effect = (
     SessionLive
     | SessionDead
+    | ClientEvicted
     | CheckpointReached
     | BackupReached
     | LockWaitOver

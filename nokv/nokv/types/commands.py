@@ -13,11 +13,13 @@ from nokv.types.admin_secrets import BeginSecretChange, FinishSecretChange
 from nokv.types.certificates import (
     RevokeCertificate,
 )
+from nokv.types.clients import ClientRecord, EvictClient
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.damage import MarkDamaged
 from nokv.types.delegations import Delegate, EndRecalls, Own
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import (
+    CLIENTS_FORMAT,
     CTIME_FORMAT,
     ETAG_FORMAT,
     LEADS_TO_FORMAT,
@@ -448,6 +450,8 @@ class OpenSession(Strict, frozen=True, tag=35):
     ttl_ns: int
     sessions_max: Annotated[int, since(TOKEN_CLIENTS_FORMAT)] = 0
     """The limit for the caller's token, which the leader sets; 0: SESSIONS_PER_TOKEN_MAX."""
+    client: Annotated[ClientRecord | None, since(CLIENTS_FORMAT)] = None
+    """The leader sets it."""
 
 
 class ExpireSession(Strict, frozen=True, tag=36):
@@ -824,6 +828,7 @@ Op = (
     | CreateToken
     | RevokeToken
     | RevokeCertificate
+    | EvictClient
     | BeginSecretChange
     | FinishSecretChange
     | ExtendToken
@@ -879,6 +884,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
 """Accepted only from the node itself and its worker."""
 
 OPERATOR_OPS: tuple[type[Strict], ...] = (
+    EvictClient,
     RevokeCertificate,
     BeginSecretChange,
     FinishSecretChange,
@@ -912,6 +918,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
 """Accepted only from clients that have the admin secret."""
 
 SHRINKING_OPS: tuple[type[Strict], ...] = (
+    EvictClient,
     RevokeCertificate,
     BeginSecretChange,
     FinishSecretChange,

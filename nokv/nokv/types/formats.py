@@ -273,6 +273,10 @@ RECLAIM_FORMAT: Final = 33
 GENERATIONS_FORMAT: Final = 33
 """From this format on, the nodes answer `GetGenerations`."""
 
+CLIENTS_FORMAT: Final = 33
+"""From this format on, sessions name their clients, locks and events their users, and a client can
+be evicted."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import CACHED_LOCKS_FORMAT, RECLAIM_FORMAT, since
+from nokv.types.formats import CACHED_LOCKS_FORMAT, CLIENTS_FORMAT, RECLAIM_FORMAT, since
 from nokv.types.values import At, Lenient, Strict
 
 TO_THE_END = 0
@@ -48,6 +48,8 @@ class SetLock(Strict, frozen=True, tag=52):
     """Reported to other clients by TestLock."""
     polls: Annotated[bool, since(CACHED_LOCKS_FORMAT)] = False
     """At a cached lock, fail with LockCached instead of waiting in the cluster."""
+    uid: Annotated[int | None, since(CLIENTS_FORMAT)] = None
+    """For `ListLocks`: the user for whom root sets the lock; None: the caller."""
 
 
 class Unlock(Strict, frozen=True, tag=53):
@@ -98,6 +100,7 @@ class HeldRange(Strict, frozen=True):
     start: int = 0
     length: int = TO_THE_END
     pid: int = 0
+    uid: Annotated[int | None, since(CLIENTS_FORMAT)] = None
 
 
 class ReturnLock(Strict, frozen=True, tag=206):

@@ -9,6 +9,7 @@ from nokv.types.certificates import (
     ListRevoked,
     RevokedReply,
 )
+from nokv.types.clients import ListLocks, LocksReply
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.damage import DamagedReply, ListDamaged
 from nokv.types.delegations import DelegationReply, GetDelegation
@@ -301,6 +302,7 @@ Read = (
     | BodyMap
     | BodyMaps
     | GetGenerations
+    | ListLocks
     | GetXattr
     | ListXattr
     | StatFs
@@ -692,6 +694,7 @@ ReadValue = (
     | BodyMapReply
     | BodyMapsReply
     | GenerationsReply
+    | LocksReply
     | StatFsReply
     | UsageReply
     | EventsReply

@@ -71,6 +71,12 @@ class WatchEvent(Lenient, frozen=True):
     wall_ns: int = 0
     by: str = ""
     """The name of the token that made the change; empty without one."""
+    uid: int | None = None
+    """The caller; None for a change from before state format 33."""
+    client: str = ""
+    """The id of its client, or empty."""
+    host: str = ""
+    """The machine of its client, or empty."""
 
 
 KIND_NAMES: dict[int, str] = {kind.value: kind.name.lower() for kind in EventKind} | {

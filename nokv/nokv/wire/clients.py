@@ -1,8 +1,9 @@
-"""The request with which an operator lists the connections of one process."""
+"""How a client describes itself, and how an operator lists the connections of one process."""
 
 from __future__ import annotations
 
-from typing import Final
+import re
+from typing import Final, NamedTuple
 
 from nokv.types.values import Lenient, Strict
 
@@ -11,6 +12,38 @@ VERSION: Final = "0.6.0.dev0"
 
 VERSION_MARK: Final = " nokv/"
 """Precedes the version at the end of `Hello.agent`. Older nodes would refuse a new field."""
+
+
+_AGENT: Final = re.compile(
+    rf"(?P<text>.*?)(?: id/(?P<id>[0-9a-f]{{12}}))?(?:{VERSION_MARK}(?P<version>\S*))?", re.DOTALL
+)
+_TEXT: Final = re.compile(r"([^/: ]*)(?:/([^: ]*))?\S*(?: (/.*))?", re.DOTALL)
+
+
+class Agent(NamedTuple):
+    """The parts of `Hello.agent`: `PROGRAM/HOST:PID MOUNT id/ID nokv/VERSION`. Any may be empty."""
+
+    text: str
+    """All before the id."""
+    program: str
+    host: str
+    mount: str
+    id: str
+    version: str
+
+
+def parse_agent(agent: str) -> Agent:
+    """Return the parts of a description. Nothing verifies them."""
+    whole = _AGENT.fullmatch(agent)
+    assert whole is not None, "each text matches"
+    parts = _TEXT.fullmatch(whole["text"])
+    program, host, mount = parts.groups("") if parts else (whole["text"], "", "")
+    return Agent(whole["text"], program, host, mount, whole["id"] or "", whole["version"] or "")
+
+
+def with_id(text: str, client_id: str) -> str:
+    """Return a description with an id, short enough for a hello."""
+    return f"{text[:200]} id/{client_id}"
 
 
 class ListClients(Strict, frozen=True, tag=190):

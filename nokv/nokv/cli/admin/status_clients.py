@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from nokv.client.cluster.connected import ClientInfo
 
 ROWS_SHOWN: Final = 20
-TEXT_CHARACTERS_MAX: Final = 60
+TEXT_CHARACTERS_MAX: Final = 100
 """Of a client's own text, so that it cannot widen a whole column."""
 
 
@@ -76,7 +76,16 @@ def report(clients: Sequence[ClientInfo]) -> str:
             for name, some in sorted(groups.items(), key=lambda group: -_rate(group[1]))
         ]
         parts.append(_top((title, "clients", "hosts", "requests/s"), sums))
-    head = "host", "credential", "version", "nodes", "connected", "requests/s", "expires", "program"
+    head: tuple[str, ...] = (
+        "host",
+        "credential",
+        "version",
+        "nodes",
+        "connected",
+        "requests/s",
+        "expires",
+    )
+    head += "client", "program"
     return "\n\n".join([*parts, _top(head, [_row(one) for one in clients])])
 
 
@@ -94,6 +103,7 @@ def _row(one: ClientInfo) -> tuple[str, ...]:
         output.duration(one.connected_s),
         f"{one.requests_per_s:.1f}",
         expires,
+        one.id or "-",
         _text(one.agent),
     )
 

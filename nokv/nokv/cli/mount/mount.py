@@ -271,7 +271,7 @@ def _mount(options: argparse.Namespace) -> int:
     from nokv_fuse.process.keeper_channel import split
     from nokv_fuse.process.serve import LOG_FORMAT, run
     from nokv_fuse.process.startup_checks import avoid
-    from nokv_fuse.settings import Settings, limits_of, raise_file_limit
+    from nokv_fuse.settings import Settings, agent_of, limits_of, raise_file_limit
 
     check_memory(options.memory)
     if options.metrics:
@@ -294,7 +294,7 @@ def _mount(options: argparse.Namespace) -> int:
     # Each request names its own caller. This one publishes what programs have written.
     wait_s = options.wait or FOREVER_S
     raise_file_limit()
-    limits = limits_of(wait_s, write_back=options.write_back)
+    limits = limits_of(wait_s, write_back=options.write_back) | {"agent": agent_of(directory)}
     cache = default_cache_of(options, directory)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
     cluster = find_cluster(options)[0]

@@ -19,7 +19,7 @@ from nokv.cli.arguments import add_flag, filled
 from nokv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
-    from nokv_fuse.stats import Stats, WriteBackStats
+    from nokv_fuse.stats import Busiest, Stats, WriteBackStats
 
 ANSWER_S: Final = 5.0
 """A mount that does not answer for this long hangs."""
@@ -175,6 +175,25 @@ def _readers_text(now: Stats) -> str:
     return f"{running} with {output.size(readers.memory_bytes)}, {readers.lost} lost; {reads}"
 
 
+def _busiest(found: Busiest) -> list[tuple[str, ...]]:
+    rows = [(f"user {uid}", count) for uid, count in found.users]
+    rows += [
+        (f"process {one.pid}{_command_of(one.pid)} of user {one.uid}", one.requests)
+        for one in found.processes
+        if one.pid
+    ]
+    rows += [(f"directory {output.shown(path)}", count) for path, count in found.directories]
+    return [(what, str(count)) for what, count in rows]
+
+
+def _command_of(pid: int) -> str:
+    try:
+        name = Path(f"/proc/{pid}/comm").read_text(errors="replace").rstrip()
+    except OSError:  # it has ended
+        return ""
+    return f" ({output.shown(name)})"
+
+
 def _report(before: Stats, now: Stats, passed_s: float) -> None:
     from nokv.cli.cache import hits_text
     from nokv.cli.output import table
@@ -225,6 +244,8 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("errors", errors or "0"),
     ):
         print(f"{name:<17}{text}")
+    if now.busiest is not None and now.busiest.users:
+        print("\n" + table(("busiest in the last minute", "requests"), _busiest(now.busiest)))
     rows: list[tuple[str, ...]] = []
     for name in sorted(now.operations):
         counts = _counts(now, [name])

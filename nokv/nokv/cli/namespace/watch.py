@@ -104,6 +104,9 @@ def _show_json(change: Change) -> None:
         "session": event.session,
         "seq": event.seq,
         "by": change.by or None,
+        "uid": change.uid,
+        "host": change.host or None,
+        "client": event.client or None,
     }
     output.line(fields)
 
@@ -118,4 +121,6 @@ def _show(change: Change) -> None:
         path += f": {output.plural(len(change.names), 'file')}"
     if change.by:
         path += f"  by {change.by}"
+    if change.uid is not None:
+        path += f"  uid {change.uid}" + (f" on {output.shown(change.host)}" if change.host else "")
     print(f"{when}.{rest_ns // 1_000_000:03d}  {change.cursor:>10}  {change.kind:<9}  {path}")

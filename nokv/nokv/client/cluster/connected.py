@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from nokv.client.cluster.status import look, look_at_others
 from nokv.errors import BadRequest, Forbidden, InvalidArgument, NokvError
-from nokv.wire.clients import VERSION_MARK, ClientsReply, Connected, ListClients
+from nokv.wire.clients import ClientsReply, Connected, ListClients, parse_agent
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import SIGNER
@@ -47,6 +47,12 @@ class ClientInfo(NamedTuple):
     """Seconds since the epoch. None without a certificate, or if its nodes are 0.4.0 or older."""
     has_old_secret: bool = False
     """Whether it has the admin secret that an unfinished change will end."""
+    id: str = ""
+    """For `nokv evict`; empty for 0.5.0 and older."""
+    machine: str = ""
+    """The name of its machine, as it reports it; or empty."""
+    mount: str = ""
+    """Its mount point, or empty."""
 
 
 class ClientList(NamedTuple):
@@ -147,11 +153,11 @@ def merged(answers: list[Answer]) -> ClientList:
 def _client(group: list[tuple[Answer, Connected]]) -> ClientInfo:
     rows = [row for _, row in group]
     first = rows[0]
-    agent, has_version, version = first.agent.rpartition(VERSION_MARK)
+    agent = parse_agent(first.agent)
     return ClientInfo(
         first.host,
-        agent if has_version else first.agent,
-        version if has_version else "",
+        agent.text,
+        agent.version,
         first.certificate,
         first.serial,
         first.token,
@@ -164,6 +170,9 @@ def _client(group: list[tuple[Answer, Connected]]) -> ClientInfo:
         requests_per_s=round(sum(row.requests_per_s for row in rows), 3),
         certificate_expires_s=next((row.expires_s for row in rows if row.expires_s), None),
         has_old_secret=any(row.has_old_secret for row in rows),
+        id=agent.id,
+        machine=agent.host,
+        mount=agent.mount,
     )
 
 

@@ -51,6 +51,9 @@ class Credential:
 
     def note(self, secret: bytes, error: NokvError) -> NokvError:
         """Record why a connection with this secret has ended. Return the error for its caller."""
+        if isinstance(error, TokenRefused) and error.remedy is Remedy.RESTART:
+            self.patience_s = 0.0  # another token cannot help an evicted client
+            return self.refuse(secret, error)
         if not (isinstance(error, TokenRefused) and secret):
             return error
         if error.remedy is Remedy.NEW_CERTIFICATE:  # its files may hold another one

@@ -13,9 +13,10 @@ from typing import Any, Final, Protocol
 from nokv.errors import InvalidArgument, NokvError, Remedy, TokenRefused
 from nokv.types.admin_secrets import AdminSecrets
 from nokv.types.certificates import plain_serial
+from nokv.types.clients import TEXT_CHARACTERS_MAX, ClientRecord
 from nokv.types.tokens import hash_secret
 from nokv.types.values import Caller
-from nokv.wire.clients import ClientsReply, Connected, ListClients
+from nokv.wire.clients import ClientsReply, Connected, ListClients, parse_agent
 from nokv.wire.identity import identity_of
 from nokv.wire.rpc import Hello, Role
 from nokv.wire.tls import chain_expires_s
@@ -93,7 +94,10 @@ class _Client:
 class Clients:
     """The connections of one process that have sent a hello."""
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, now_s: Callable[[], float], is_evicted: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        self._is_evicted = is_evicted
         self.revoked: Final[set[Certificate]] = set()
         self.has_signer = False
         self._now_s = now_s
@@ -103,12 +107,14 @@ class Clients:
         """For names whose connections have ended: expiry, certificate, and when it was used."""
 
     def enter(self, peer: Peer, hello: Hello, transport: asyncio.BaseTransport | None) -> None:
-        """Record a hello. Raises TokenRefused if the connection's certificate is revoked."""
+        """Record a hello. Raises TokenRefused for a revoked certificate or an evicted client."""
         assert transport is not None, "a hello of a closed connection"
         shown = transport.get_extra_info("peercert")
         certificate = _certificate_of(shown)
         if _matches(certificate, self.revoked):
             raise _refusal(certificate)
+        if self._is_evicted(parse_agent(hello.agent[:255]).id):
+            raise _eviction()
         host = (transport.get_extra_info("peername") or ("",))[0]
         number, expires_s = next(self._numbers), chain_expires_s(shown) if shown else None
         self._last.pop(certificate[0], None)
@@ -150,6 +156,21 @@ class Clients:
                 if _matches(client.certificate, new):
                     peer.dismiss(_refusal(client.certificate))
         return bool(new)
+
+    def evict(self, client_id: str) -> None:
+        """End the connections of a client."""
+        for peer, client in list(self._all.items()):
+            if client_id in client.agent and parse_agent(client.agent).id == client_id:
+                peer.dismiss(_eviction())
+
+    def record(self, peer: Peer) -> ClientRecord | None:
+        """Return what a session records of a connection; None if that has ended."""
+        if (client := self._all.get(peer)) is None:
+            return None
+        agent, grant = parse_agent(client.agent), peer.caller and peer.caller.grant
+        credentials = client.certificate[0][:TEXT_CHARACTERS_MAX], grant.name if grant else ""
+        host = agent.host or client.host
+        return ClientRecord(agent.id, host, agent.program, agent.mount, *credentials)
 
     def check_other(self, peer: Peer, revoked: Certificate) -> None:
         """Raise InvalidArgument if an operator would revoke the certificate that they use."""
@@ -214,3 +235,7 @@ def _refusal(certificate: Certificate) -> TokenRefused:
     return TokenRefused(
         f"the certificate {certificate[0]!r} was revoked", hint=Remedy.NEW_CERTIFICATE
     )
+
+
+def _eviction() -> TokenRefused:
+    return TokenRefused("the operator has evicted this client", hint=Remedy.RESTART)

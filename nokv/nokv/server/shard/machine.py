@@ -18,6 +18,7 @@ from nokv.server.net.fair_share import Shares
 from nokv.state.effects import (
     BackupReached,
     CheckpointReached,
+    ClientEvicted,
     DirectoryLeft,
     Effect,
     LockWaitOver,
@@ -44,6 +45,10 @@ class Effects(Protocol):
 
     def session_dead(self, session: int) -> None:
         """A session ended."""
+        ...
+
+    def client_evicted(self, client: str) -> None:
+        """The operator locked a client out."""
         ...
 
     def lock_wait_over(self, session: int, ticket: int, granted: bool) -> None:  # noqa: FBT001
@@ -213,6 +218,8 @@ class MachinePort:
                 self.effects.lock_wait_over(effect.session, effect.ticket, effect.granted)
             elif isinstance(effect, WayChanged):
                 self.effects.way_changed(effect.session, effect.seq)
+            elif isinstance(effect, ClientEvicted):
+                self.effects.client_evicted(effect.client)
             elif isinstance(effect, DirectoryLeft):
                 self.effects.directory_left(effect)
             else:

@@ -20,9 +20,10 @@ from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.error_mapping import proposal_error
 from nokv.server.shard.lock_recalls import LockRecalls
 from nokv.state.machine import StateMachine
-from nokv.types.commands import Atomic, Command, DelegateWrites, Merge
+from nokv.types.clients import ClientRecord
+from nokv.types.commands import Atomic, Command, DelegateWrites, Merge, OpenSession
 from nokv.types.delegations import Delegate
-from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
+from nokv.types.formats import CLIENTS_FORMAT, STATE_FORMAT, TOKEN_CLIENTS_FORMAT
 from nokv.types.locks import CacheLock, SetLock
 from nokv.types.s3 import Prune, Removal
 from nokv.types.values import Caller
@@ -111,13 +112,16 @@ class Proposals:
         check: Callable[[Command], None],
         caller: Caller | None = None,
         share: Share | None = None,
+        client: Callable[[], ClientRecord | None] = lambda: None,
     ) -> None:
         """Propose a batch and answer it. `check` raises the error of a command to refuse.
 
         `caller` is that of the connection's token, which replaces the one of each command. Its
-        `share` decides when each one is proposed.
+        `share` decides when each one is proposed. `client` returns the record for a new session.
         """
-        steps = self._steps(_Batch(self, call, len(commands), share), commands, check, caller)
+        steps = self._steps(
+            _Batch(self, call, len(commands), share), commands, check, caller, client
+        )
         if share is not None:
             share.propose(call, steps)
             return
@@ -140,6 +144,7 @@ class Proposals:
         commands: Sequence[bytes],
         check: Callable[[Command], None],
         caller: Caller | None,
+        client: Callable[[], ClientRecord | None],
     ) -> Iterator[None]:
         """Propose the commands, and yield between them."""
         recalls, last = self.recalls, -1
@@ -155,6 +160,9 @@ class Proposals:
                     limit = self.limits_of(caller).clients if has_limit else 0
                     command, payload = as_token(command, caller, limit)
                 check(command)
+                if type(command.op) is OpenSession and self.machine.format >= CLIENTS_FORMAT:
+                    command = replace(command, op=replace(command.op, client=client()))
+                    payload = encode_command(command)
                 if type(command.op) is CacheLock and self.locks.is_recalled(command.op):
                     command = replace(command, op=replace(command.op, is_recalled=True))
                     payload = encode_command(command)

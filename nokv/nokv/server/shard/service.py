@@ -256,7 +256,7 @@ class Service:
             watches.has_root,
         )
         self.shares: Final = Shares(now_s, _later, lambda: port.between_entries, limits_of)
-        self.clients: Final = Clients(now_s)
+        self.clients: Final = Clients(now_s, port.machine.is_evicted)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self.name_leases: Final = NameLeases(port.machine, now_s)
@@ -504,7 +504,8 @@ class Service:
             raise NotReady("this node is stopping")
         self.commands_total += len(commands)
         check, caller = partial(self._check, call, self._now_s()), call.connection.caller
-        self.proposals.submit(call, commands, check, caller, self._share(call))
+        client = partial(self.clients.record, call.connection)
+        self.proposals.submit(call, commands, check, caller, self._share(call), client)
 
     def _share(self, call: Call) -> Share | None:
         """Return the share of a request's token. Without one, note that a client is active."""

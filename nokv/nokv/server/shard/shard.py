@@ -589,6 +589,10 @@ class Shard:
         """Let the answer to this command wait."""
         self.service.way_changes.note(session, seq)
 
+    def client_evicted(self, client: str) -> None:
+        """End the connections of a client."""
+        self.service.clients.evict(client)
+
     def directory_left(self, left: DirectoryLeft) -> None:
         """Let the answer to this command wait for the leases of the names."""
         self.service.name_leases.note(left)

@@ -9,7 +9,7 @@ from typing import Any
 from nokv.errors import InvalidArgument
 from nokv.state.context import Context
 from nokv.state.ops.session import need_session
-from nokv.state.ops.set_lock import check_set, is_possible, need_lockable, request_of
+from nokv.state.ops.set_lock import check_set, is_possible, need_lockable, request_of, with_user
 from nokv.state.tree.lock_tables import load_table, save_table
 from nokv.state.tree.locks import (
     Hold,
@@ -85,7 +85,7 @@ def return_lock(ctx: Context, op: ReturnLock) -> Done:
         raise InvalidArgument(message)
     holds = tuple(one for one in before.holds if one is not cached)
     for one in op.held:
-        holds = with_range(holds, request_of(one, ctx.session_id))
+        holds = with_range(holds, with_user(ctx, request_of(one, ctx.session_id), one.uid))
     save_table(ctx, place, before, settle(LockTable(holds, before.waits)))
     return Done()
 

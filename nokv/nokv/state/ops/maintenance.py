@@ -121,6 +121,8 @@ def swept(ctx: Context, op: Swept) -> Done:
     ctx.txn.delete_row(Family.SESSION, keys.session(op.target))
     ctx.txn.delete_row(Family.SESSION, keys.nonce(session.nonce))
     delete_all_lost(ctx, op.target)
+    if ctx.txn.get(Family.META, keys.client(op.target)) is not None:
+        ctx.txn.delete_row(Family.META, keys.client(op.target))
     ctx.counters.sessions -= 1
     ctx.add_job(JOB_TRIM, ROOT_VIEW, op.target)
     return Done()

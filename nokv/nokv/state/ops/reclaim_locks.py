@@ -13,7 +13,7 @@ from nokv.errors import InvalidArgument, LockHeld, LockLimit
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
 from nokv.state.ops.session import load_session, need_session
-from nokv.state.ops.set_lock import check_set, need_room, request_of
+from nokv.state.ops.set_lock import check_set, need_room, request_of, with_user
 from nokv.state.store.records import Session
 from nokv.state.tree.lock_tables import load_table, save_table
 from nokv.state.tree.locks import (
@@ -67,7 +67,8 @@ def reclaim_locks(ctx: Context, op: ReclaimLocks) -> Done:
         had = lost[kind] if lost else [one for one in before.holds if one.session == op.session]
         left = without_session(before, op.session)
         holds = left.holds
-        for request in (request_of(one, ctx.session_id) for one in ranges):
+        for one in ranges:
+            request = with_user(ctx, request_of(one, ctx.session_id), one.uid)
             _need_reclaimable(request, had, left)
             holds = with_range(holds, request)
         need_room(len(holds), before)

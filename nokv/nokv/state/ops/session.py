@@ -11,8 +11,10 @@ from nokv.errors import (
     InvalidArgument,
     NotFound,
     NotPermitted,
+    Remedy,
     ResultTooLarge,
     Stale,
+    TokenRefused,
     UnknownSession,
     UploadRefused,
     WindowFull,
@@ -25,11 +27,13 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Pin, Session, decode_pin, decode_session
 from nokv.state.store.txn import Txn
+from nokv.state.tree.clients import is_evicted
 from nokv.state.tree.lock_tables import end_session_locks
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import detach_tree, nested_below
 from nokv.state.views.moments import holds_of_session
 from nokv.state.views.pins import share_of, too_many_pins
+from nokv.types.clients import TEXT_CHARACTERS_MAX
 from nokv.types.commands import (
     ExpireSession,
     LeaseUploads,
@@ -83,10 +87,15 @@ def check_open(op: OpenSession) -> None:
     if not SESSION_TTL_NS_MIN <= op.ttl_ns <= SESSION_TTL_NS_MAX:
         message = f"a time to live of {op.ttl_ns} ns"
         raise InvalidArgument(message, hint="between a second and an hour")
+    if op.client and max(map(len, msgspec.structs.astuple(op.client))) > TEXT_CHARACTERS_MAX:
+        message = f"a client's names have at most {TEXT_CHARACTERS_MAX} characters"
+        raise InvalidArgument(message)
 
 
 def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     """Open a session, or return the session that the same nonce opened before."""
+    if op.client is not None and is_evicted(ctx.txn, op.client.id):
+        raise TokenRefused("the operator has evicted this client", hint=Remedy.RESTART)
     row, token = ctx.txn.get(Family.SESSION, keys.nonce(op.nonce)), ctx.caller.token
     if row is not None:
         session_id = int.from_bytes(row, "big")
@@ -111,6 +120,8 @@ def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     ctx.txn.set_row(Family.SESSION, keys.session(session_id), ctx.txn.encode(session))
     ctx.txn.set_row(Family.SESSION, keys.nonce(op.nonce), keys.pack(session_id))
     ctx.txn.set_row(Family.META, keys.live(session_id), b"")
+    if op.client is not None:
+        ctx.txn.set_row(Family.META, keys.client(session_id), ctx.txn.encode(op.client))
     session_index.update(ctx.txn, session_id, None, session)
     ctx.effects.append(SessionLive(session_id, ttl_ns))
     return SessionOpened(session_id, ttl_ns, ctx.version)
@@ -130,24 +141,30 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     if ctx.session_id and op.target != ctx.session_id:
         message = "a session ends itself only"
         raise NotPermitted(message)
-    own = op.target == ctx.session_id
-    session = ctx.session if own else load_session(ctx.txn, op.target)
+    may_reclaim = not ctx.session_id and ctx.counters.format >= RECLAIM_FORMAT
+    end_session(ctx, op.target, may_reclaim=may_reclaim)
+    return Done()
+
+
+def end_session(ctx: Context, session_id: int, *, may_reclaim: bool) -> None:
+    """End a session unless it has ended. Raises NotFound."""
+    session = ctx.session if session_id == ctx.session_id else load_session(ctx.txn, session_id)
     if session is None:
-        message = f"no session {op.target:016x}"
+        message = f"no session {session_id:016x}"
         raise NotFound(message)
     if session.died:
-        return Done()
+        return
     for view, ino in session.stages:
         if is_alive(ctx.txn, view):  # the others ended with their view
             detach_tree(ctx, view, ino, need_inode(ctx.txn, view, ino))
-    for pin in _pins_of(ctx, op.target):
+    for pin in _pins_of(ctx, session_id):
         _remove_pin(ctx, *pin)
-    for key in holds_of_session(ctx.txn, op.target):
+    for key in holds_of_session(ctx.txn, session_id):
         ctx.txn.delete_row(Family.META, key)
-    abandon_of(ctx, op.target)
+    abandon_of(ctx, session_id)
     # First this, or a waiting client would take the end of its wait for the removal of the file.
-    ctx.effects.append(SessionDead(op.target))
-    end_session_locks(ctx, op.target, may_reclaim=not own and ctx.counters.format >= RECLAIM_FORMAT)
+    ctx.effects.append(SessionDead(session_id))
+    end_session_locks(ctx, session_id, may_reclaim=may_reclaim)
     ended = msgspec.structs.replace(
         session,
         died=ctx.version,
@@ -157,12 +174,11 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
         locks=0,
         pins=0,
     )
-    save_session(ctx, op.target, ended)
-    ctx.txn.delete_row(Family.META, keys.live(op.target))
-    session_index.update(ctx.txn, op.target, session, None)
+    save_session(ctx, session_id, ended)
+    ctx.txn.delete_row(Family.META, keys.live(session_id))
+    session_index.update(ctx.txn, session_id, session, None)
     if session.token:
-        ctx.txn.delete_row(Family.META, keys.token_session(session.token, op.target))
-    return Done()
+        ctx.txn.delete_row(Family.META, keys.token_session(session.token, session_id))
 
 
 # ---------------------------------------------------------------- uploads

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from nokv.errors import (
     InvalidArgument,
     LockDeadlock,
@@ -48,6 +50,7 @@ from nokv.state.tree.lost_locks import note_grant
 from nokv.state.tree.permissions import R, W, may, need
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.token_cover import cover_of
+from nokv.types.formats import CLIENTS_FORMAT
 from nokv.types.limits import (
     LOCK_OFFSET_END,
     LOCK_RANGES_MAX,
@@ -122,6 +125,14 @@ def request_of(held: HeldRange, session_id: int) -> Wait:
     return Wait(0, held.start, _end(held), session_id, held.owner, held.write, held.pid)
 
 
+def with_user(ctx: Context, request: Wait, uid: int | None) -> Wait:
+    """Return a request with its time and user. Only root may name another user."""
+    if ctx.counters.format < CLIENTS_FORMAT:
+        return request
+    is_named = uid is not None and not ctx.caller.uid and 0 <= uid <= PID_MAX
+    return replace(request, uid=uid if is_named else ctx.caller.uid, since_ns=ctx.wall_ns)
+
+
 def is_possible(view: int, ino: int) -> bool:
     """Return whether an inode can have these numbers."""
     return 0 <= view < _U64 - 1 and 0 <= ino < _U64
@@ -152,6 +163,7 @@ def set_lock(ctx: Context, op: SetLock) -> LockSet:
     place = (found.view, found.ino, op.kind)
     before = load_table(ctx.txn, *place)
     request = Wait(ctx.version, op.start, _end(op), ctx.session_id, op.owner, op.write, pid=op.pid)
+    request = with_user(ctx, request, op.uid)
     if session.locks >= LOCKS_PER_SESSION_MAX:
         message = f"the session has {session.locks} locks and waits"
         raise LockLimit(message)

@@ -14,6 +14,8 @@ from typing import NamedTuple
 import msgspec
 
 from nokv.state.store.records import EventRecord, StoredEvent
+from nokv.state.tree.clients import UNKNOWN
+from nokv.types.clients import ClientRecord
 from nokv.types.events import EventKind, places
 from nokv.types.values import Caller
 from nokv.types.watch import Moved, WatchEvent
@@ -39,6 +41,8 @@ class Look(NamedTuple):
     name_in: NameIn
     is_hidden: IsHidden
     ancestors: Ancestors
+    client_of: Callable[[int], ClientRecord] = lambda _: UNKNOWN
+    """By session."""
 
 
 _MOVES = (EventKind.RENAME, EventKind.EXCHANGE)
@@ -109,7 +113,7 @@ def reported_events(record: EventRecord, scope: Scope, after: int, look: Look) -
             kind, wall_ns = EventKind.MOVE_IN.value, record.wall_ns
             one = WatchEvent(event.version, kind, view, (), b"", b"", view, inode, wall_ns=wall_ns)
         else:
-            one = _as_reported(event, at, to, record.wall_ns, look.name_in)
+            one = _as_reported(event, at, to, record.wall_ns, look)
         if not kinds or one.kind in kinds:
             reported.append(one)
     return reported
@@ -193,16 +197,14 @@ def path_below(chain: Chain, view: int, name_in: NameIn) -> bytes | None:
     return b"/".join(names)
 
 
-def _as_reported(
-    event: StoredEvent, at: _Spot, to: _Spot, wall_ns: int, name_in: NameIn
-) -> WatchEvent:
+def _as_reported(event: StoredEvent, at: _Spot, to: _Spot, wall_ns: int, look: Look) -> WatchEvent:
     """Return the event as the watch reports it, without anything outside the watched directory."""
     kind: int = event.kind
     name = b"" if at.is_hidden else event.name
     to_name = b"" if to.is_hidden else event.to_name
     view = event.view if event.inode_view is None else event.inode_view
     if at.chain and not name and not event.names:
-        name = name_in((view, event.inode), (event.view, at.chain[0]))
+        name = look.name_in((view, event.inode), (event.view, at.chain[0]))
     if kind in _MOVES and bool(at.chain) != bool(to.chain):
         if kind == EventKind.RENAME and at.chain:
             kind, to_name = Moved.OUT.value, b""
@@ -212,6 +214,7 @@ def _as_reported(
             to_name = b""
         else:
             name = b""
+    client = look.client_of(event.session)
     return WatchEvent(
         event.version,
         kind,
@@ -231,4 +234,7 @@ def _as_reported(
         event.names,
         wall_ns,
         event.by,
+        event.uid,
+        client.id,
+        client.host,
     )

@@ -31,6 +31,7 @@ from nokv.types import (
     views,
 )
 from nokv.types import reads as r
+from nokv.types.clients import ListLocks
 from nokv.types.damage import ListDamaged, MarkDamaged
 from nokv.types.delegations import Delegate, GetDelegation
 from nokv.types.inline import MoveClosed
@@ -219,6 +220,7 @@ NEEDS: dict[type, Need] = {
     diffs.Diff: read,
     diffs.History: read,
     locks.TestLock: lambda guard, request: guard.session_if_any(request.session),
+    ListLocks: read,
     GetDelegation: read,
     GetWriteBack: read,
     runs.GetWork: read,

@@ -84,6 +84,8 @@ MOMENT_HOLD_PREFIX = b"moment-hold/"
 GRAVE_PREFIX = b"grave/"
 BURIED_PREFIX = b"buried/"
 GRANTED_PREFIX = b"granted/"
+CLIENT_PREFIX = b"client/"
+EVICTED_PREFIX = b"evicted/"
 LOST_LOCKS_PREFIX = b"lost-locks/"
 LATER_GRANTS_PREFIX = b"later-grants/"
 
@@ -227,6 +229,16 @@ def lock_waits(session_id: int, owner: int) -> bytes:
 def lock_wait(session_id: int, owner: int, ticket: int) -> bytes:
     """Return the LOCK key of a waiting request. Its value is the key of the table."""
     return lock_waits(session_id, owner) + pack(ticket)
+
+
+def client(session_id: int) -> bytes:
+    """Return the META key of the record of a session's client."""
+    return CLIENT_PREFIX + pack(session_id)
+
+
+def evicted(client_id: str) -> bytes:
+    """Return the META key of an evicted client."""
+    return EVICTED_PREFIX + client_id.encode()
 
 
 def lost_locks_of(session_id: int) -> bytes:

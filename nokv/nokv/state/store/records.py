@@ -709,6 +709,7 @@ class StoredEvent(Strict, frozen=True):
     """For a publish: the first bytes of the file that it did not change."""
     by: Annotated[str, since(17)] = ""
     """The name of the caller's token."""
+    uid: Annotated[int | None, since(33)] = None
 
 
 class EventRecord(Strict, frozen=True):

@@ -15,8 +15,9 @@ from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from nokv.types.formats import CACHED_LOCKS_FORMAT, since
+from nokv.types.formats import CACHED_LOCKS_FORMAT, CLIENTS_FORMAT, since
 from nokv.types.values import Strict
 
 Owner = tuple[int, int]
@@ -35,6 +36,9 @@ class Hold(Strict, frozen=True):
     is_cached: Annotated[bool, since(CACHED_LOCKS_FORMAT)] = False
     """It covers the file, and stands for locks that only its client knows. Its session has nothing
     else in the table."""
+    uid: Annotated[int | None, since(CLIENTS_FORMAT)] = None
+    since_ns: Annotated[int, since(CLIENTS_FORMAT)] = 0
+    """The wall time of the request."""
 
 
 class Wait(Strict, frozen=True):
@@ -48,6 +52,9 @@ class Wait(Strict, frozen=True):
     owner: int
     write: bool
     pid: int = 0
+    uid: Annotated[int | None, since(CLIENTS_FORMAT)] = None
+    since_ns: Annotated[int, since(CLIENTS_FORMAT)] = 0
+    """The wall time of the request."""
 
 
 class LockTable(Strict, frozen=True):
@@ -103,7 +110,9 @@ def with_range(holds: tuple[Hold, ...], request: Wait) -> tuple[Hold, ...]:
             after += _outside(hold, start, end)
         else:
             lo, hi = min(lo, hold.start), max(hi, hold.end)
-    after.append(Hold(lo, hi, session, owner, write, request.pid))
+    after.append(
+        Hold(lo, hi, session, owner, write, request.pid, uid=request.uid, since_ns=request.since_ns)
+    )
     return ordered(after)
 
 
@@ -129,9 +138,7 @@ def without_session(table: LockTable, session: int) -> LockTable:
 def _outside(hold: Hold, start: int, end: int) -> list[Hold]:
     """Return the parts of a hold outside [start, end)."""
     parts = ((hold.start, min(hold.end, start)), (max(hold.start, end), hold.end))
-    return [
-        Hold(lo, hi, hold.session, hold.owner, hold.write, hold.pid) for lo, hi in parts if lo < hi
-    ]
+    return [replace(hold, start=lo, end=hi) for lo, hi in parts if lo < hi]
 
 
 def ordered(holds: list[Hold]) -> tuple[Hold, ...]:

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import chain, islice
 from typing import Final
 
@@ -533,6 +533,10 @@ class Watches:
         if more or self._ready:
             self._wake()
 
+    def _look(self) -> Look:
+        machine = self._machine
+        return Look(self._name_in, self._is_hidden, machine.ancestors, cache(machine.client_of))
+
     def _name_in(self, place: Place, directory: Place) -> bytes:
         key = (place, directory)
         name = self._names.get(key)
@@ -606,7 +610,7 @@ class Watches:
             self.head = counters.version
             return False
         frames: dict[_Group, Frames] = {}
-        look = Look(self._name_in, self._is_hidden, self._machine.ancestors)
+        look = self._look()
         end, seen_bytes = counters.version, 0
         for key, size_bytes, record in self._rows(start):
             for group in self._let_lag(record, start):
@@ -656,7 +660,7 @@ class Watches:
             self.end(watch, too_old(watch.cursor, counters.first_event))
             return 0
         built, end, seen_bytes = Frames(), head, 0
-        look = Look(self._name_in, self._is_hidden, self._machine.ancestors)
+        look = self._look()
         for key, size_bytes, record in self._rows(watch.cursor) if watch.cursor < head else ():
             if key > head:
                 break

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import cache, partial
 from itertools import islice
 from typing import NamedTuple
@@ -15,16 +14,14 @@ from nokv.state.context import (
     is_directory,
     load_dentry,
     load_inode,
-    names_inside,
-    view_of,
 )
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
 from nokv.state.store.printable import printable
-from nokv.state.store.records import Snapshot, body_of, decode_dentry
-from nokv.state.store.txn import Txn
+from nokv.state.store.records import Snapshot
+from nokv.state.tree.inode_names import names_by_inode, names_of
 from nokv.state.tree.lock_tables import load_table, need_returned
 from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.token_cover import Place
@@ -60,9 +57,9 @@ def locked_below(ctx: Context, seen: Snapshot) -> list[Locked]:
         return found
     path_to = cache(partial(path_of, txn))
     top = path_to(seen.view, seen.inode).rstrip(b"/") + b"/"
-    names_in = cache(partial(_names_by_inode, txn))
+    names_in = cache(partial(names_by_inode, txn))
     for view, ino in _locked(txn, seen):
-        for directory, known in _names(txn, view, ino):
+        for directory, known in names_of(txn, view, ino):
             path = path_to(*directory)
             if not (path + b"/").startswith(top):
                 continue
@@ -116,29 +113,6 @@ def _locked(source: Source, seen: Snapshot) -> list[Place]:
         message = f"the target's view has over {MERGE_LOCKS_MAX} locked files"
         raise ResultTooLarge(message, hint="make the target a workspace: nokv workspace convert")
     return list(dict.fromkeys(found))
-
-
-def _names(source: Source, view: int, ino: int) -> Iterator[tuple[Place, bytes]]:
-    """Yield each directory that names an inode, and the name; empty if that needs a search."""
-    record, inode = view_of(source, view), load_inode(source, view, ino)
-    if ino == record.root:
-        if record.holder is not None:
-            yield record.holder[:2], record.holder[2]
-    elif inode is not None and inode.parent:
-        others = () if inode.nlink < 2 else names_inside(source, view, ino)
-        for directory in sorted({inode.parent, *(one for one, _ in others)}):
-            yield (view, directory), b"" if others else inode.name
-
-
-def _names_by_inode(txn: Txn, directory: Place) -> dict[int, list[bytes]]:
-    found: dict[int, list[bytes]] = {}
-    prefix = keys.inode(*directory)
-    for key, value in txn.scan(Family.DENTRY, prefix, keys.after_prefix(prefix)):
-        txn.on_work()
-        dentry = decode_dentry(body_of(value))
-        if dentry.view is None:
-            found.setdefault(dentry.inode, []).append(key[len(prefix) :])
-    return found
 
 
 def _files(source: Source, directory: Place, name: bytes) -> list[object]:
