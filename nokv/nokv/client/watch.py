@@ -104,6 +104,12 @@ class Change(NamedTuple):
         """The machine of the client that made the change; empty if it is unknown."""
         return self.event.host
 
+    @property
+    def who(self) -> str:
+        """What is known of its maker, such as `uid 2001 on gpu-17`."""
+        user = "" if self.uid is None else f"uid {self.uid}"
+        return " on ".join(filter(None, (", ".join(filter(None, (self.by, user))), self.host)))
+
 
 def kinds_of(types: Iterable[str | int]) -> tuple[int, ...]:
     """Return the numbers of kinds of changes given by name.

@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from nokv.agent.citations import Citation
 from nokv.client import AsyncClient, Difference, LogEntry, Outcome, RecentWrites
+from nokv.client.versions.remover import remover
 from nokv.console.cards import Cards, Side, digest
 from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
@@ -35,7 +36,9 @@ async def history(visit: Visit) -> Response:
 
 async def times(visit: Visit) -> Response:
     """List the size of a path at each time of its history."""
-    return visit.page("times", timeline=await visit.fs.timeline(visit.path))
+    timeline = await visit.fs.timeline(visit.path)
+    who = await remover(visit.fs.core, visit.path, timeline)
+    return visit.page("times", timeline=timeline, remover=who)
 
 
 async def restore_path(visit: Visit) -> Response:

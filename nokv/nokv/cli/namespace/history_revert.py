@@ -25,7 +25,7 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv history`."""
     parser.epilog = (
         "For a directory or a removed path, it lists the times of the history, and suggests the"
-        " last one before the path shrank. For an existing file,"
+        " last one before the path shrank. It names who removed it. For an existing file,"
         " the columns are the generation, its time and size, the file's owner, the session that"
         " wrote it, and what keeps it. If the time of its publish is not known, the line has the"
         " file's mtime instead, says so, and lacks the session. A copy made by nokv cite is not"
@@ -63,18 +63,23 @@ async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def _timeline(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.versions.history_view import why_empty
+    from nokv.client.versions.remover import remover
 
     path, found = options.path, await fs.timeline(options.path)
     states = list(dropwhile(lambda one: one.file_type is None, found.states))
     if not states:
         message = "{} does not exist, and is not in the history"
         raise NotFound(message, path, hint=why_empty(fs.core, is_on=found.is_on))
+    who = await remover(fs.core, path, found)
     if options.json:
         for one in states:
             fields = one._asdict() | {"suggested": one is found.suggested}
+            fields["removed_by"] = who if who and one is found.suggested else None
             output.line({"type": output.TYPES.get(fields.pop("file_type"))} | fields)
         return 0
     print(output.table(("TIME", "ENTRIES", "SIZE"), [_row(one) for one in states]))
+    if who:
+        print(f"removed by {output.shown(who)}")
     if len(states) == 1:
         output.note(f"{path} has no earlier state", why_empty(fs.core, is_on=found.is_on))
     elif found.suggested is None or not path.strip("/"):

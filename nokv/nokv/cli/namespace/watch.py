@@ -119,8 +119,6 @@ def _show(change: Change) -> None:
         path += f" -> {output.shown(change.to_path)}"
     if change.names:
         path += f": {output.plural(len(change.names), 'file')}"
-    if change.by:
-        path += f"  by {change.by}"
-    if change.uid is not None:
-        path += f"  uid {change.uid}" + (f" on {output.shown(change.host)}" if change.host else "")
+    if change.who:
+        path += f"  by {output.shown(change.who)}"
     print(f"{when}.{rest_ns // 1_000_000:03d}  {change.cursor:>10}  {change.kind:<9}  {path}")

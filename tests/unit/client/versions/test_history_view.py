@@ -9,6 +9,7 @@ from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.agent import Verbs
 from nokv.client import PathState, Restored
+from nokv.client.versions.remover import remover
 from nokv.client.versions.timeline import before_loss
 from nokv.errors import InvalidArgument, NotFound, OutsideRoot, PermissionDenied, VersionNotPinned
 from nokv.times import local_text, moment_ns
@@ -40,6 +41,19 @@ async def test_a_restored_workspace_forgets_its_removed_predecessor():
         with pytest.raises(VersionNotPinned):
             await fs.at(at).read("/home/t/w/c")
         assert await fs.at(at).read("/home/t/a") == b"one\n"
+
+
+@pytest.mark.parametrize("asked", ["/home/t", "/home/t/d", "/home/t/d/b"])
+@in_loop
+async def test_the_history_names_who_removed_a_path(asked):
+    async with recorded() as (running, fs, _), running.connect(caller=Caller(0, 0)) as root:
+        assert await remover(fs.core, asked, await fs.timeline(asked)) == ""
+        await root.unlink("/home/t/a")
+        for path in "/home/t/d/b", "/home/t/d/link":
+            await fs.unlink(path)
+        await fs.rmdir("/home/t/d")
+        who = await remover(fs.core, asked, await fs.timeline(asked))
+        assert who.split(" on ")[0] == "uid 7"
 
 
 @in_loop
