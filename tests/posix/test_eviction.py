@@ -61,7 +61,9 @@ def hold(space):
 
 
 def evict(space, cluster, client):
-    return space.run(*NOKV, "evict", client, "--config", str(cluster.config_path(1)))
+    return space.run(
+        *NOKV, "evict", client, "--config", str(cluster.folder.node_path(1) / "node.toml")
+    )
 
 
 @pytest.mark.allow_logs("evicted")

@@ -44,12 +44,14 @@ def check_evictable(client: str, connected: Sequence[ClientInfo], locks: LockLis
     if locks.rows or any(one.id == client for one in connected):
         return
     named = [one for one in connected if client in {one.host, one.machine, one.certificate}]
-    if ids := [one.id for one in named if one.id]:
-        raise NotFound("{!r} is no id", client, hint=f"its clients are: {', '.join(ids[:8])}")
-    if named or client == "-":
-        name = named[0].certificate if named and named[0].certificate else "NAME"
+    old = [one for one in named if not one.id]
+    if old or client == "-":
+        name = old[0].certificate if old and old[0].certificate else "NAME"
         message = "a client of 0.5.0 or older has no id, so it cannot be locked out"
         raise NotSupported(message, hint=f"end its process, or run: nokv certs revoke {name}")
+    if named:
+        ids = ", ".join(one.id for one in named[:8])
+        raise NotFound("{!r} is no id", client, hint=f"its clients are: {ids}")
     raise NotFound("no client has the id {!r}", client, hint="list them: nokv status --clients")
 
 
