@@ -129,9 +129,9 @@ def test_the_command(nokv: Nokv) -> None:
     assert [row["path"] for row in rows] == [f"{base}/sub", None, f"{base}/sub"]
     assert [row["cursor"] for row in rows] == sorted(row["cursor"] for row in rows)
     flat = nokv("watch", base, "--since", since, "-n", "2", "--types", "create,moved_out")
-    assert [line.split()[2:] for line in flat.out.splitlines()] == [
-        ["create", f"{base}/sub"],
-        ["moved_out", f"{base}/sub"],
+    assert [line.split()[2:7] for line in flat.out.splitlines()] == [
+        ["create", f"{base}/sub", "by", "uid", str(os.getuid())],
+        ["moved_out", f"{base}/sub", "by", "uid", str(os.getuid())],
     ]
     _, inside, _ = nokv("watch", "/cli-watch-moved", "--since", since, "-n", "3", "--json").json()
     assert base64.b64decode(inside["path_b64"]) == b"/cli-watch-moved/\xff"

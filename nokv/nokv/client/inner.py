@@ -78,6 +78,7 @@ from nokv.client.versions.checkouts.scan import check_checkout, has_changed_sinc
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
+from nokv.client.versions.remover import remover
 from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
 

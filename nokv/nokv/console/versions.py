@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from nokv.agent.citations import Citation
 from nokv.client import AsyncClient, Difference, LogEntry, Outcome, RecentWrites
-from nokv.client.versions.remover import remover
+from nokv.client.inner import remover
 from nokv.console.cards import Cards, Side, digest
 from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url

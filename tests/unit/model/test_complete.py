@@ -22,6 +22,7 @@ NOT_MODELLED = {
     "ListWaitingSessions": STORAGE,
     "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
     "ListPins": STORAGE,
+    "ListLocks": "It reports the stored lock tables. test_clients.py checks who sees which.",
     "ListRetained": STORAGE,
     "ListMoments": "It repeats GetAttr at each moment. tests/machine/moment_rights.py checks it.",
     "ListEndedPins": STORAGE,

@@ -46,6 +46,7 @@ from nokv.types import (
     watch,
     write_back,
 )
+from nokv.types import clients as client_records
 from nokv.wire import clients, keyring, rpc
 
 MODULES = (
@@ -65,6 +66,7 @@ MODULES = (
         delegations,
         write_back,
     ),
+    client_records,
     *(damage, inline, certificates, clients, admin_secrets, keyring, mount_caches, moments),
     *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )

@@ -19,6 +19,10 @@ from nokv.cli.output import table
 if TYPE_CHECKING:
     from nokv.client.cluster.connected import ClientInfo
 
+HEAD: Final = (
+    "host", "credential", "version", "nodes", "connected", "requests/s", "expires", "client",
+    "program",
+)  # fmt: skip
 ROWS_SHOWN: Final = 20
 TEXT_CHARACTERS_MAX: Final = 100
 """Of a client's own text, so that it cannot widen a whole column."""
@@ -76,17 +80,7 @@ def report(clients: Sequence[ClientInfo]) -> str:
             for name, some in sorted(groups.items(), key=lambda group: -_rate(group[1]))
         ]
         parts.append(_top((title, "clients", "hosts", "requests/s"), sums))
-    head: tuple[str, ...] = (
-        "host",
-        "credential",
-        "version",
-        "nodes",
-        "connected",
-        "requests/s",
-        "expires",
-    )
-    head += "client", "program"
-    return "\n\n".join([*parts, _top(head, [_row(one) for one in clients])])
+    return "\n\n".join([*parts, _top(HEAD, [_row(one) for one in clients])])
 
 
 def _top(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:

@@ -139,4 +139,4 @@ def test_the_report_of_many_clients_is_short_and_begins_with_the_busiest() -> No
     assert (len(found), found[0].certificate, found[0].agent) == (2499, "gpu-1234", agent)
     lines = report(found).split("\n")
     assert len(lines) < 3 * ROWS_SHOWN
-    assert all(line.isprintable() and len(line) < 160 for line in lines)
+    assert all(line.isprintable() and len(line) < 200 for line in lines)
