@@ -75,7 +75,7 @@ def test_synced_bytes_survive_a_killed_mount(mount: Namespace) -> None:
 
 @pytest.mark.mount
 @LOST
-@pytest.mark.allow_logs("session .* has ended")
+@pytest.mark.allow_logs("session .* has ended", "the locks of .* have ended")
 def test_a_mount_that_was_paused_for_longer_than_its_session(
     tmp_path: Path, binding: str, check_log: Callable[..., None]
 ) -> None:
