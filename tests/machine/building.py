@@ -230,7 +230,7 @@ def reclaim_locks(d: Drawing, s: int) -> ReclaimLocks | Unlock:
     }
     choices = lost if lost and not d.chance(4) else kept
     if not choices:
-        return ReclaimLocks(d.at(s), d.one((0, s, 2**64)))
+        return ReclaimLocks(d.at(s), d.one((0, s, 2**64 - 1)))
     (session, key), tables = d.one(list(choices.items()))
     records, flocks = (
         tuple(

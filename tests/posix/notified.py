@@ -43,7 +43,7 @@ class OneFile(Filesystem):
     async def open(self, _: Who, node: int, __: int) -> Opened:
         return Opened(node)
 
-    async def read(self, node: int, _: int, size: int) -> bytes:
+    async def read(self, node: int, _: int, size: int, **__: bool) -> bytes:
         self.device.invalidate(node)
         await asyncio.sleep(1000 if self.how == "hang" else 0.1)
         return bytes(size)

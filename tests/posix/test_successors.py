@@ -309,9 +309,9 @@ assert mount.wait() == 0"""
 HANGING = """import asyncio, os
 from nokv_fuse.live.read_write import ReadWrite
 read = ReadWrite.read
-async def hang(self, handle, *rest):
+async def hang(self, handle, *rest, **how):
     if not os.path.exists("/mnt/hang"):
-        return await read(self, handle, *rest)
+        return await read(self, handle, *rest, **how)
     os.unlink("/mnt/hang")
     self.table.shared.kernel.invalidate(self.table.get(handle)[0].node)
     await asyncio.sleep(1000)
