@@ -423,7 +423,7 @@ def test_two_machines_remove_one_tree(tmp_path: Path, user: str) -> None:
         namespace.shell(script)
 
 
-REPLACING = """
+SAME_NAME = """
 import os, sys
 os.chdir(sys.argv[1])
 own, data = f"new-{os.getpid()}", b"x" * 9000
@@ -447,5 +447,5 @@ def test_ranks_replace_one_file_and_a_link_to_it(tmp_path: Path) -> None:
         namespace.mount()
         namespace.shell(f"mkdir /mnt/b; {' '.join(NOKV)} mount /mnt/b --daemon")
         places = [str(namespace.directory), "/mnt/b"] * 4
-        ranks = [namespace.start(sys.executable, "-c", REPLACING, one, "100") for one in places]
+        ranks = [namespace.start(sys.executable, "-c", SAME_NAME, one, "100") for one in places]
         assert [rank.wait(240) for rank in ranks] == [0] * len(ranks)
