@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import nullcontext
 from typing import Any
 
@@ -12,7 +11,6 @@ from tests.schedules.cases import KNOWN, READ, REPLACE_TWICE, THREE
 from tests.schedules.explore import Case
 
 from nokv.client.cluster.command_stream import CommandStream
-from nokv_fuse.files import file as files
 from nokv_fuse.files.contents import Contents
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
@@ -88,13 +86,14 @@ def old_pages(original: Any, *arguments: Any, **named: Any) -> Any:
 
 @plant(
     "an owner that has lost its lock publishes in the next session",
-    (files, "Source"),
+    (File, "fence"),
     ("A", "open f; count"),
     ("B", "open f; count; count"),
     faults=("end", "expire"),
 )
-def publish_without_lock(original: Any, *arguments: Any) -> Any:
-    return original(*arguments)._replace(session=lambda: asyncio.sleep(0))
+def publish_without_lock(original: Any, file: File, **how: Any) -> None:
+    del original, how
+    file.lock_session = None
 
 
 @plant("a lock is granted without a look at the file", (File, "renew"), ("A", COUNT), ("B", COUNT))

@@ -13,7 +13,9 @@ from tests.schedules.cases import CASES, READERS
 from tests.schedules.explore import Broken, Case, Schedule, explore
 from tests.schedules.random_cases import SCHEDULES, run_seed
 
-pytestmark = pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
+pytestmark = pytest.mark.allow_logs(
+    "session .* has ended", "the locks of .* have ended", "changes of .* were lost"
+)
 
 SAMPLES = 10
 """Schedules of each random case."""
