@@ -305,7 +305,7 @@ class _Judge:
 
     def _must_show(self, change: Change, look: Look) -> bool:
         call = change.call
-        if call.error is not None or call.done_s > look.call.begun_s or self._is_needless(change):
+        if call.error is not None or call.done_s >= look.call.begun_s or self._is_needless(change):
             return False
         if self._facts.may_lose(call.client, change.place, call.since_s, look.call.done_s):
             return False
