@@ -417,15 +417,15 @@ class Journal:
         def undo(result: Result) -> Op:
             return ReturnWrites(root, expect(result.value, WritesDelegated).token)
 
-        session = self._session if self.overlay else await core.session(requests.options.deadline_s)
-        await (
-            session.stream.abandoned_settled()
-        )  # they would pass the fence, unknown to the overlay
-        op = DelegateWrites(root, inodes)
-        result = await core.acquire(session, op, requests.options.deadline_s, undo)
-        if result is None:
-            message = "the session ended before the view was delegated"
-            raise SessionExpired(message)
+        deadline_s, op, result = requests.options.deadline_s, DelegateWrites(root, inodes), None
+        while result is None:
+            session = self._session if self.overlay else await core.session(deadline_s)
+            # Abandoned commands would pass the fence, unknown to the overlay.
+            await session.stream.abandoned_settled()
+            result = await core.acquire(session, op, deadline_s, undo)
+            if result is None and self.overlay:
+                message = "the session ended before the view was delegated"
+                raise SessionExpired(message)
         grant = expect(result.value, WritesDelegated)
         requests.clock.seen(sent_ns, grant.time_ns)
         self._session, self._fencing_number, self._number = session, grant.token, 0
