@@ -86,10 +86,15 @@ def _ended_s(facts: Facts, hold: Hold) -> float:
         last_s = inf if client.is_mount else hold.call.done_s
         earlier = (one for one in facts.sessions_of(client) if one.opened_s <= last_s)
         return max((one.ended_s for one in earlier), default=0.0)
-    if (has_failed and lost) if client.is_mount else has_failed or _was_harmed(facts, hold.unlock):
+    if client.is_mount:  # An interrupted request continues until the cluster answers.
+        may_remain = (has_failed and bool(lost)) or isinstance(hold.call.error, InterruptedError)
+    else:
+        may_remain = has_failed or _was_harmed(facts, hold.unlock)
+    if may_remain:
         ended_s = failed_s = (hold.unlock or hold.call).done_s
         while ended_s < facts.record.end_s and facts.unharmed_s(failed_s, ended_s) < UNDO_S:
             ended_s += UNDO_S
+        lost = facts.lost_sessions(client, hold.call.begun_s, ended_s)
     return max([ended_s, *(one.ended_s for one in lost)])
 
 
