@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import combinations
 from typing import Any
 
 from nokv.errors import InvalidArgument
 from nokv.state.context import Context
 from nokv.state.ops.session import need_session
-from nokv.state.ops.set_lock import check_set, is_possible, need_lockable, request_of, with_user
+from nokv.state.ops.set_lock import (
+    check_held,
+    check_set,
+    is_possible,
+    need_lockable,
+    request_of,
+    with_user,
+)
 from nokv.state.tree.lock_tables import load_table, save_table
 from nokv.state.tree.locks import (
     Hold,
@@ -25,7 +31,6 @@ from nokv.state.tree.resolve import resolve
 from nokv.types.limits import CACHED_BESIDE_MAX, CACHED_RANGES_MAX, LOCK_OFFSET_END
 from nokv.types.locks import CacheLock, LockKind, LockSet, ReturnLock, SetLock
 from nokv.types.results import Done
-from nokv.types.values import At
 
 _RECORD = LockKind.RECORD
 
@@ -38,12 +43,7 @@ def _check_return(op: ReturnLock) -> None:
     if len(op.held) > CACHED_RANGES_MAX:
         message = f"{len(op.held)} ranges under a cached lock; the limit is {CACHED_RANGES_MAX}"
         raise InvalidArgument(message)
-    for one in op.held:
-        check_set(SetLock(At(), _RECORD, one.owner, one.write, one.start, one.length, pid=one.pid))
-    requests = [request_of(one, 0) for one in op.held]
-    if any(conflict(*pair) for pair in combinations(requests, 2)):
-        message = "two ranges under a cached lock conflict"
-        raise InvalidArgument(message)
+    check_held(_RECORD, op.held, "under a cached lock")
 
 
 def cache_lock(ctx: Context, op: CacheLock) -> LockSet:

@@ -6,14 +6,13 @@ See docs/reference/rules.md: Reclaimed locks.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import combinations
 from typing import Any
 
 from nokv.errors import InvalidArgument, LockHeld, LockLimit
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
 from nokv.state.ops.session import load_session, need_session
-from nokv.state.ops.set_lock import check_set, need_room, request_of, with_user
+from nokv.state.ops.set_lock import check_held, need_room, request_of, with_user
 from nokv.state.store.records import Session
 from nokv.state.tree.lock_tables import load_table, save_table
 from nokv.state.tree.locks import (
@@ -28,9 +27,8 @@ from nokv.state.tree.locks import (
 from nokv.state.tree.lost_locks import delete_lost, load_grants, load_lost
 from nokv.state.tree.resolve import Found, resolve
 from nokv.types.limits import LOCK_RANGES_MAX, LOCKS_PER_SESSION_MAX
-from nokv.types.locks import LockKind, ReclaimLocks, SetLock
+from nokv.types.locks import LockKind, ReclaimLocks
 from nokv.types.results import Done
-from nokv.types.values import At
 
 
 def _check(op: ReclaimLocks) -> None:
@@ -39,12 +37,7 @@ def _check(op: ReclaimLocks) -> None:
         if len(ranges) > LOCK_RANGES_MAX:
             message = f"{len(ranges)} ranges to reclaim; the limit is {LOCK_RANGES_MAX}"
             raise InvalidArgument(message)
-        for one in ranges:
-            check_set(SetLock(At(), kind, one.owner, one.write, one.start, one.length, pid=one.pid))
-        requests = [request_of(one, 0) for one in ranges]
-        if any(conflict(*pair) for pair in combinations(requests, 2)):
-            message = "two ranges to reclaim conflict"
-            raise InvalidArgument(message)
+        check_held(kind, ranges, "to reclaim")
 
 
 def reclaim_locks(ctx: Context, op: ReclaimLocks) -> Done:

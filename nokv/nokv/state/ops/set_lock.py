@@ -6,6 +6,7 @@ See docs/reference/rules.md: Locks.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import combinations
 from typing import Any
 
 from msgspec.structs import replace
@@ -123,6 +124,16 @@ def _end(op: SetLock | Unlock | TestLock | HeldRange) -> int:
 def request_of(held: HeldRange, session_id: int) -> Wait:
     """Return the request that sets a program's lock in a session."""
     return Wait(0, held.start, _end(held), session_id, held.owner, held.write, held.pid)
+
+
+def check_held(kind: int, ranges: tuple[HeldRange, ...], what: str) -> None:
+    """Raise unless all these ranges can be held together. `what` describes them in the error."""
+    for one in ranges:
+        check_set(SetLock(At(), kind, one.owner, one.write, one.start, one.length, pid=one.pid))
+    requests = [request_of(one, 0) for one in ranges]
+    if any(conflict(*pair) for pair in combinations(requests, 2)):
+        message = f"two ranges {what} conflict"
+        raise InvalidArgument(message)
 
 
 def with_user(ctx: Context, request: Wait, uid: int | None) -> Wait:
