@@ -17,6 +17,8 @@ from bench.harness.builds import NOKV, Build
 from bench.harness.charts import draw
 from bench.harness.comparison import Line
 from bench.harness.report import Row, save, show
+from nokv import mounts
+from nokv.errors import ConfigError
 from nokv.local.cluster import LocalCluster, Settings
 from nokv.local.folder import Store
 from nokv.testing.minio import MinIO
@@ -25,6 +27,16 @@ from nokv.testing.s3server import REGION, S3Server
 SHM = Path("/dev/shm")
 SYNC = "fdatasync"
 NO_SYNC = "no: tmpfs"
+
+
+def can_mount() -> bool:
+    """Return whether this machine can mount, and print the reason if not."""
+    try:
+        mounts.check()
+    except ConfigError as error:
+        print(f"NOT MEASURED: {error}")
+        return False
+    return True
 
 
 @dataclass(frozen=True)

@@ -28,12 +28,11 @@ from bench.harness.builds import NOKV, Build
 from bench.harness.comparison import Line, in_turns
 from bench.harness.processes import cpu_s, main_thread_s, with_descendants
 from bench.harness.report import number, print_table, save_json
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.peers import juicefs
 from bench.peers.juicefs import JUICEFS
 from nokv import mounts
 from nokv.client.datasets.dataset_files import DatasetFiles
-from nokv.errors import ConfigError
 from nokv.objects.cache.files_eviction import FREE_SHARE
 
 MIB: Final = 1 << 20
@@ -164,10 +163,7 @@ class _Systems:
 
 async def run(bench: Bench) -> list[Line]:
     """Measure the chosen loads. Each line compares one figure of one system with JuiceFS."""
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"ceiling: NOT MEASURED: {error}")
+    if not can_mount():
         return []
     if os.geteuid():
         print("names forgotten: NOT MEASURED: only root can make the kernel forget them")

@@ -16,10 +16,8 @@ from typing import Final, NamedTuple
 from bench.harness import comparison, file_loads
 from bench.harness.builds import NOKV, Build
 from bench.harness.comparison import Line, in_turns
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.mounts.programs import EXPIRED_S, FILES
-from nokv import mounts
-from nokv.errors import ConfigError
 
 OFF: Final = "caches off"
 WITHOUT_CACHES: Final = ("--no-cache-metadata", "--no-cache-locks", "--cache-dir=")
@@ -51,10 +49,7 @@ class Column(NamedTuple):
 
 
 def _columns(bench: Bench, stack: ExitStack) -> dict[str, Column]:
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"NOT MEASURED: {error}")
+    if not can_mount():
         return {}
     server, columns = bench.minio(stack), dict[str, Column]()
     for build in (*bench.builds, bench.builds[0]._replace(name=OFF)):

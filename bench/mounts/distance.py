@@ -23,11 +23,9 @@ from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
 from bench.harness.distance import DELAY_MS, DELAYS, TAIL_MS, Distant
 from bench.harness.report import number, print_table, save_json
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.peers import juicefs
 from bench.peers.juicefs import JUICEFS
-from nokv import mounts
-from nokv.errors import ConfigError
 
 TITLE: Final = "A new mount on a simulated distant bucket"
 NO_TAIL: Final = "NoKV, no tail"
@@ -163,10 +161,7 @@ class _Volumes:
 
 async def run(bench: Bench) -> list[Line]:
     """Measure the chosen loads."""
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"distance: NOT MEASURED: {error}")
+    if not can_mount():
         return []
     with ExitStack() as stack:
         volumes = _Volumes(bench, stack)

@@ -19,10 +19,8 @@ from bench.harness.builds import NOKV, ROOT
 from bench.harness.comparison import Line, in_turns
 from bench.harness.file_loads import MIB
 from bench.harness.mapped_loads import ROW_BYTES, row_values
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.mounts.defaults import Column
-from nokv import mounts
-from nokv.errors import ConfigError
 
 TITLE: Final = "Shared mappings on default mounts of three durable nodes"
 MOUNTS: Final = (1, 8)
@@ -94,10 +92,7 @@ def _shared_rows(bench: Bench, column: Column) -> list[Line]:
 
 async def run(bench: Bench) -> list[Line]:
     """Measure the single writers, and then the mounts that share a file."""
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"NOT MEASURED: {error}")
+    if not can_mount():
         return []
     with ExitStack() as stack:
         server, columns = bench.minio(stack), dict[str, Column]()

@@ -22,10 +22,9 @@ from bench.harness import file_loads
 from bench.harness.file_loads import LISTED, MIB, turns
 from bench.harness.processes import cpu_s, node_pids
 from bench.harness.report import Row, print_table, save
-from bench.harness.run import Bench, store_on
+from bench.harness.run import Bench, can_mount, store_on
 from nokv import mounts
 from nokv.client.fs import AsyncClient
-from nokv.errors import ConfigError
 
 TITLE: Final = "A mount, the same commits and reads through the client, and a local filesystem"
 
@@ -216,10 +215,7 @@ class Measured(NamedTuple):
 
 async def run(bench: Bench) -> None:
     """Measure the chosen works."""
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"mount: NOT MEASURED: {error}")
+    if not can_mount():
         return
     if not (works := [work for work in WORK if not bench.works or work.name in bench.works]):
         return

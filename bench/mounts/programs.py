@@ -12,11 +12,9 @@ from typing import Final, NamedTuple
 
 from bench.harness import comparison, file_loads
 from bench.harness.comparison import Line, in_turns
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.peers import juicefs
 from bench.peers.etcd import Etcd
-from nokv import mounts
-from nokv.errors import ConfigError
 
 TITLE: Final = "Programs on a plain mount of three durable nodes"
 FILES: Final = 1000
@@ -88,10 +86,7 @@ def places(bench: Bench, stack: ExitStack, *options: str, etcd: bool = False) ->
 
     The options are for the mount of this checkout. `etcd` adds a JuiceFS over three nodes of etcd.
     """
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"NOT MEASURED: {error}")
+    if not can_mount():
         return None
     server, path, tops = bench.minio(stack), bench.scratch(stack), {}
     for number, build in enumerate(bench.builds):

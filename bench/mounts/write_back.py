@@ -16,13 +16,11 @@ from typing import Final
 from bench.harness import comparison, file_loads
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
-from bench.harness.run import Bench
+from bench.harness.run import Bench, can_mount
 from bench.mounts import programs
 from bench.mounts.programs import Step
 from bench.peers import juicefs
 from bench.peers.juicefs import JUICEFS
-from nokv import mounts
-from nokv.errors import ConfigError
 
 TITLE: Final = "Write-back (NoKV), a plain mount and JuiceFS --writeback, with a final sync"
 PLAIN: Final = "plain mount"
@@ -41,10 +39,7 @@ IDLE_S: Final = 1.5
 
 async def run(bench: Bench) -> list[Line]:
     """Measure the chosen steps in the chosen places."""
-    try:
-        mounts.check()
-    except ConfigError as error:
-        print(f"NOT MEASURED: {error}")
+    if not can_mount():
         return []
     steps = [step for step in STEPS if step.name in bench.works or not bench.works]
     if not steps:
