@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22, 25, 30)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 33
+STATE_FORMAT: Final = 34
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
