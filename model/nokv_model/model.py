@@ -109,6 +109,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     m.SetHistory: moments.set_history,
     m.RecordMoment: moments.record,
     m.TrimMoments: moments.trim,
+    m.GiveUpBodies: moments.give_up,
     m.HoldMoment: moments.hold,
     m.ReleaseMoment: moments.release,
     m.ChangeHistory: moments.change,

@@ -287,7 +287,7 @@ def _lookup(state: State, resolver: Resolver, read: r.Lookup) -> r.AttrReply:
     mask = _permissions(caller, inode)
     chunks = None
     is_understood = read.foreign or not any(run.foreign for run in inode.content)
-    if mask & R and not moved and is_understood:
+    if mask & R and not moved and is_understood and not inode.is_given_up:
         chunks = stored_chunks(state, inode.content, 0, inode.size)
     return r.AttrReply(forest.attr(inode), mask, chunks, moved, _hole_bytes(inode))
 
@@ -296,7 +296,7 @@ def _hole_bytes(inode: Inode) -> int:
     """Return the bytes in the holes of a file. A small one with a body counts as data."""
     if not inode.is_regular or (inode.body and inode.size <= (SUM_BYTES if inode.sha256 else 4096)):
         return 0
-    return inode.size - sum(run.length for run in inode.content)
+    return 0 if inode.is_given_up else inode.size - sum(run.length for run in inode.content)
 
 
 def _has_reserved(state: State, directory: Inode) -> bool:

@@ -22,11 +22,11 @@ from nokv.state.ops import session as ops_session
 from nokv.state.ops.attributes import set_attr
 from nokv.state.ops.contents import copy, publish, stage
 from nokv.state.ops.delegations import write_back
-from nokv.state.ops.gc import collect_objects, reap, reap_views, repack
+from nokv.state.ops.gc import collect_objects, give_up, reap, reap_views, repack
 from nokv.state.ops.merging import merge
 from nokv.state.ops.names import move_to_trash, remove, rename, replace_directory
 from nokv.state.ops.views import rollback, scope, snapshot_clone
-from nokv.state.reads import diff, find_foreign, history, query
+from nokv.state.reads import diff, find_foreign, generations, query
 from nokv.state.store import graves, keys, txn
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
@@ -725,7 +725,7 @@ def diff_of_data_alone(original: Any, *arguments: Any) -> int:
     return original(*arguments) & ~Changed.ATTRIBUTES
 
 
-@plant("past", "a history ends where the clone was made", (history, "_lineage"))
+@plant("past", "a history ends where the clone was made", (generations, "_lineage"))
 def history_without_origin(original: Any, txn: Any, view: int) -> dict[int, int]:
     return {view: original(txn, view)[view]}
 
@@ -733,6 +733,11 @@ def history_without_origin(original: Any, txn: Any, view: int) -> dict[int, int]
 @plant("moments", "the collector ignores history", (collect_objects, "read_guards"))
 def collector_ignores_history(original: Any, source: Any) -> Any:
     return msgspec.structs.replace(original(source), pins=source.stored_pins)
+
+
+@plant("given-up", "a body is given up without a mark", (give_up, "_mark_inodes"))
+def given_up_without_mark(*_: Any) -> None:
+    return None
 
 
 @plant("moments", "flattening copies nothing for moments", (flatten._Step, "_roots_at"))

@@ -6,6 +6,8 @@ from tests.machine.drawing import Drawing, directory, regular
 from tests.machine.rules import NamespaceMachine, rule
 from tests.machine.world import ROOT, internal
 
+from nokv.state.store.families import Family
+from nokv.state.store.records import decode_drop
 from nokv.types import moments as m
 from nokv.types.commands import RaiseFormat, RemoveTree, Rename, SetAttr, Unlink
 from nokv.types.copies import Copy, CopyMode
@@ -30,6 +32,7 @@ class HistoryMachine(NamespaceMachine):
             self.close_and_remove,
             self.use_moment,
             self.end_moments,
+            self.give_up_bodies,
         )
         self.draw.one([one for one in rules if one])(self.draw)
 
@@ -78,6 +81,22 @@ class HistoryMachine(NamespaceMachine):
             self.act(m.ChangeHistory(draw.often((root,), (at,)), m.HistoryChange.FORGET, version))
         else:
             self.act(m.HoldMoment(at, draw.often((version,), (0, -1, version + 1))))
+
+    @rule
+    def give_up_bodies(self, draw: Drawing) -> None:
+        """Unlike the leader, name small bodies too, and those of recent or held moments."""
+        self.flush(draw)
+        if draw.chance(2):  # so that the earlier moments are not recent any more
+            self.world.apply([internal(m.RecordMoment())], cluster_step=m.HOUR_NS)
+            self.world.apply([internal(m.RecordMoment())], cluster_step=20 * m.MINUTE_NS)
+        bodies = []
+        for key, value in self.world.rows(Family.DROP):
+            drop = decode_drop(value)
+            pins = self.world.machine._txn.stored_pins(drop.view)
+            is_pinned = any(drop.born <= version < drop.death for version in pins)
+            if drop.size_bytes and not (drop.history or is_pinned):
+                bodies.append(m.RemovedBody(int.from_bytes(key), drop.view, drop.inode, drop.body))
+        self.world.apply([internal(m.GiveUpBodies(tuple(bodies[: m.GIVEN_UP_MAX])))])
 
     @rule
     def end_moments(self, draw: Drawing) -> None:

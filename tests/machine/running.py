@@ -74,6 +74,9 @@ FOCUS = {
     " publish_replace publish_patch publish_packed lease_uploads repack clone move_tree rollback"
     " workspace_create workspace_convert snapshot_create snapshot_delete trash restore_trash"
     " empty_trash remove_view remove_view_with_trash create_backup end_backup restore diff",
+    "given-up": "record_moment use_moment give_up_bodies publish_replace publish_patch"
+    " lease_uploads publish_packed link unlink remove_tree clone flatten rollback snapshot_create"
+    " snapshot_delete remove_view",
     "moment-rights": "record_moment mkdir create link unlink rename exchange remove_tree chmod"
     " chown set_list clone rollback workspace_convert trash restore_trash empty_trash remove_view"
     " stage_swap flatten close_and_remove",
@@ -94,6 +97,7 @@ class CarefulHistory(HistoryMachine, CarefulOperator):
 
 MACHINES = {
     "moments": CarefulHistory,
+    "given-up": CarefulHistory,
     "moment-rights": CarefulHistory,
     "flatten": CarefulMachine,
     "merges": MergeMachine,

@@ -209,7 +209,7 @@ def test_schedules(seed: int) -> None:
 @pytest.mark.seeds(1)
 def test_history(seed: int) -> None:
     """Both sides agree on what moments show, to whom, and on the objects that they keep."""
-    for machine in focused("moments"), focused("moment-rights"), HistoryMachine:
+    for machine in *map(focused, ("moments", "moment-rights", "given-up")), HistoryMachine:
         run(machine, _examples(seed, 4))
     run(delegating(HistoryMachine), _examples(seed, 1))
     run(type("Both", (HistoryMachine, MergeMachine), {}), _examples(seed, 1))

@@ -751,6 +751,7 @@ REFUSED: dict[type, Builder] = {
     SetMountCaches: lambda _: SetMountCaches(is_on=True),
     moments.SetHistory: lambda _: moments.SetHistory(is_on=False),
     moments.RecordMoment: lambda _: moments.RecordMoment(),
+    moments.GiveUpBodies: lambda _: moments.GiveUpBodies(()),
     moments.TrimMoments: lambda _: moments.TrimMoments(end_oldest=True),
     moments.ChangeHistory: lambda d: moments.ChangeHistory(d.address(is_view), 0),
     moments.ListRetained: lambda _: moments.ListRetained(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nokv.errors import PermissionDenied
+from nokv.errors import NotSupported, PermissionDenied
 from nokv.types.values import Caller
 from nokv_model.core.access import STICKY, R, W, X, allowed, is_root
 from nokv_model.core.state import State
@@ -24,9 +24,11 @@ def remember(state: State) -> None:
 
 
 def require(state: State, caller: Caller, version: int, inode: Inode, mask: int) -> None:
-    """Raise PermissionDenied if the version is a moment, at which the caller lacks permissions."""
+    """Raise if the version is a moment, at which the caller lacks permissions, or the content."""
     if version in state.moments and not may(state, caller, version, inode.key, mask):
         raise PermissionDenied("it was closed then, or has been closed since")
+    if mask & R and inode.is_given_up:
+        raise NotSupported("the content was given up")
 
 
 def may(state: State, caller: Caller, version: int, key: Key, mask: int) -> bool:

@@ -59,6 +59,8 @@ class Inode:
     etag: str = ""
     copied: int | None = None
     """The generation with which a copy last replaced another one."""
+    is_given_up: bool = False
+    """In a moment: the file is listed, but has lost its content."""
     target: bytes = b""
     entries: dict[bytes, Key] = field(default_factory=dict)
     """Name -> inode. If that is in another view, it is that view's root, and the entry a graft."""

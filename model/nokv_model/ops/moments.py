@@ -9,6 +9,7 @@ from nokv.types import moments as m
 from nokv.types.results import Done
 from nokv.types.values import At
 from nokv_model.core import access
+from nokv_model.core.body import EMPTY
 from nokv_model.core.snapshot_access import forest_at
 from nokv_model.core.state import Moment, State
 from nokv_model.core.step import Step
@@ -91,11 +92,41 @@ def trim(step: Step, op: m.TrimMoments) -> Done:
     if op.end_oldest and state.moments:
         del state.moments[min(state.moments)]
     for view, floor in op.floors:
-        held = {at for at, holder in state.moment_holds.values() if holder in _around(state, view)}
-        own = {version for version, one in state.moments.items() if view in one.views}
-        for version in own:
-            if version < min({floor} | _recent(step) | (held & own)):
+        for version in _dispensable(step, view):
+            if version < floor:
                 _take_out(state, version, {view})
+    return Done()
+
+
+def _dispensable(step: Step, view: int) -> set[int]:
+    """Return the moments of a view that are older than all its recent and held ones."""
+    state = step.state
+    held = {at for at, holder in state.moment_holds.values() if holder in _around(state, view)}
+    own = {version for version, one in state.moments.items() if view in one.views}
+    return {version for version in own if version < min(_recent(step) | (held & own))}
+
+
+def give_up(step: Step, op: m.GiveUpBodies) -> Done:
+    """Take contents out of the moments that show them, unless one of these must remain.
+
+    The model has no queue of the collector. So the command must name only bodies in that queue, and
+    none that a pin keeps.
+    """
+    if len(op.bodies) > m.GIVEN_UP_MAX:
+        raise InvalidArgument("too many bodies")
+    state = step.state
+    for named in op.bodies:
+        key = named.view, named.inode
+        showing = {
+            version
+            for version, moment in state.moments.items()
+            if key in moment.readable.inodes and moment.readable.inodes[key].body == named.body
+        }
+        if showing <= _dispensable(step, named.view):
+            for version in showing:
+                shown = state.moments[version].shown.copy()
+                shown.inodes[key].content, shown.inodes[key].is_given_up = EMPTY, True
+                state.moments[version] = replace(state.moments[version], shown=shown)
     return Done()
 
 

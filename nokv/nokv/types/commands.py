@@ -36,6 +36,7 @@ from nokv.types.locks import CacheLock, CancelLock, ReclaimLocks, ReturnLock, Se
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.moments import (
     ChangeHistory,
+    GiveUpBodies,
     HoldMoment,
     RecordMoment,
     ReleaseMoment,
@@ -855,6 +856,7 @@ Op = (
     | SetHistory
     | RecordMoment
     | TrimMoments
+    | GiveUpBodies
     | HoldMoment
     | ReleaseMoment
     | ChangeHistory
@@ -879,6 +881,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     EndShard,
     EndRecalls,
     TrimMoments,
+    GiveUpBodies,
     RunSchedule,
 )
 """Accepted only from the node itself and its worker."""
@@ -962,6 +965,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     SetKeep,
     SetHistory,
     TrimMoments,
+    GiveUpBodies,
     HoldMoment,
     ReleaseMoment,
     ChangeHistory,

@@ -277,6 +277,9 @@ CLIENTS_FORMAT: Final = 33
 """From this format on, sessions name their clients, locks and events their users, and a client can
 be evicted."""
 
+GIVE_UP_FORMAT: Final = 34
+"""From this format on, the history can give up a removed body, and keep its moments."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import ClassVar, Final
 
-from nokv.types.formats import HISTORY_FORMAT
+from nokv.types.formats import GIVE_UP_FORMAT, HISTORY_FORMAT
 from nokv.types.values import At, Attr, Lenient, Strict
 
 MINUTE_NS: Final = 60 * 10**9
@@ -26,6 +26,9 @@ HOLDS_PER_SESSION_MAX: Final = 256
 
 FLOORS_MAX: Final = 32
 """Limit of views in one `TrimMoments`."""
+
+GIVEN_UP_MAX: Final = 128
+"""Limit of bodies in one `GiveUpBodies`."""
 
 
 class SetHistory(Strict, frozen=True, tag=211):
@@ -57,6 +60,29 @@ class TrimMoments(Strict, frozen=True, tag=213):
     """(view, version below which it gives up its moments). Recent and held ones stop that."""
     end_oldest: bool = False
     """A disk is nearly full: end the oldest moment, even if it is recent or held."""
+
+
+class RemovedBody(Strict, frozen=True):
+    """The former contents of a file, which wait for the collector."""
+
+    SINCE: ClassVar[int] = GIVE_UP_FORMAT
+
+    drop: int
+    """The number of its row in the collector's queue."""
+    view: int
+    inode: int
+    body: int
+
+
+class GiveUpBodies(Strict, frozen=True, tag=226):
+    """Let old moments list these files without their contents; internal. Result: Done.
+
+    It skips a body that a pin shows, or a moment that `TrimMoments` could not end.
+    """
+
+    SINCE: ClassVar[int] = GIVE_UP_FORMAT
+
+    bodies: tuple[RemovedBody, ...]
 
 
 class HoldMoment(Strict, frozen=True, tag=214):

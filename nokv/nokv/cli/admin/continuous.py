@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `status`, `continuous` and `release`."""
-    status = add_action(actions, "status", "show which moments continuous backup has, by shard")
+    status = add_action(
+        actions, "status", "show which points in time continuous backup has, by shard"
+    )
     add_flag(
         status, "--wait", "first wait until a listing of the bucket shows all acknowledged changes"
     )

@@ -24,7 +24,7 @@ def add_until(parser: argparse.ArgumentParser) -> None:
     """Add the option that chooses a moment of the continuous backup."""
     parser.add_argument(
         "--until", type=_moment, default=NEWEST, metavar="TIME",
-        help=f"use this moment of bucket:latest: {_FORMS} for the newest one that has all its"
+        help=f"use this time of bucket:latest: {_FORMS} for the newest one that has all its"
         " objects. A time without a zone is local",
     )  # fmt: skip
 

@@ -50,6 +50,7 @@ def check_holds(source: KV | Source, sort: Sort = sorted) -> None:
     state = _State(source, sort)
     _check_bodies(state)
     _check_drops(state)
+    _check_given_up(state)
     _check_kept(state)
     _check_refs(state)
     _check_views(state)
@@ -100,6 +101,7 @@ def _check_bodies(state: _State) -> None:
     for row, value in state.rows(Family.INODE):
         inode = decode_inode(body_of(value))
         assert inode.body < state.counters.next_body, f"body {inode.body} was never minted"
+        assert not inode.is_given_up, f"the present body of {keys.U64X2.unpack(row)} is given up"
         if inode.body:
             is_dropped = dropped.take(row + keys.pack(inode.body))
             assert not is_dropped, f"the body of {keys.U64X2.unpack(row)} is its own and dropped"
@@ -195,6 +197,19 @@ def _check_drops(state: _State) -> None:
             assert births, f"history of a chunk that no drop row owns: {row.hex()}"
             youngest = int.from_bytes(births[0])
             assert youngest <= born_of(value), f"a drop row younger than its record: {row.hex()}"
+
+
+def _check_given_up(state: _State) -> None:
+    """Check that no pin shows a body that was given up, and no moment without the mark."""
+    for number, drop in state.drops():
+        for version in state.present.pins(drop.view) if drop.is_given_up else ():
+            if not drop.born <= version < drop.death:
+                continue
+            assert version in state.present.moments(drop.view), f"drop row {number} is pinned"
+            key = keys.inode(drop.view, drop.inode)
+            if value := get_at(state.present, Family.INODE, key, version):
+                shown = decode_inode(body_of(value))
+                assert shown.is_given_up or shown.body != drop.body, f"no mark of drop row {number}"
 
 
 def _check_kept(state: _State) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import JOB_MOMENT, JOB_UNPIN, Context, view_of
+from nokv.state.ops.gc.give_up import give_up_bodies
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.printable import printable_at
@@ -28,6 +29,7 @@ from nokv.types.moments import (
     HOUR_NS,
     PERIOD_NS_MIN,
     ChangeHistory,
+    GiveUpBodies,
     HistoryChange,
     HoldMoment,
     RecordMoment,
@@ -177,6 +179,7 @@ HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     SetHistory: set_history,
     RecordMoment: record_moment,
     TrimMoments: trim_moments,
+    GiveUpBodies: give_up_bodies,
     HoldMoment: hold_moment,
     ReleaseMoment: release_moment,
     ChangeHistory: change_history,

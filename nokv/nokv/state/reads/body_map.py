@@ -9,14 +9,14 @@ import msgspec
 
 from nokv.errors import BodyGone, InvalidArgument, IsADirectory, NotSupported, Stale
 from nokv.state.bodies.packs import with_sums
-from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr
+from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr, need_inode
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
 from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import permissions
-from nokv.state.tree.moment_access import need_still
+from nokv.state.tree.moment_access import MomentSource, need_contents, need_still
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, SUM_BYTES, UINT63_MAX
@@ -67,6 +67,8 @@ class Holes:
             return attr.size if attr.mode >> 12 == REGULAR >> 12 else 0
         if attr.size <= (SUM_BYTES if attr.sha256 else PAGE_BYTES):
             return 0  # a whole upload makes no smaller holes than SUM_BYTES
+        if type(self._source) is MomentSource and _is_given_up(self._source, attr):
+            return 0  # programs would copy holes without reading them
         is_first, data_bytes = self._left == COUNTED_MAX, 0
         start, end = keys.body_range(attr.view, attr.inode, attr.body)
         for key, value in self._source.scan(Family.CHUNK, start, end):
@@ -80,6 +82,10 @@ class Holes:
             self._left -= len(extents)
             data_bytes += sum([one.length for one in extents])
         return max(0, attr.size - data_bytes)
+
+
+def _is_given_up(source: Source, attr: Attr) -> bool:
+    return need_inode(source, attr.view, attr.inode).is_given_up
 
 
 def body_map(source: Source, caller: Caller, request: BodyMap) -> BodyMapReply:
@@ -155,6 +161,7 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
         raise InvalidArgument(message, printable_at(request.at), special_kind(found.inode))
     permissions.need(found.inode, caller, permissions.R)
     need_still(source, (found.view, found.ino), permissions.R)
+    need_contents(found.inode, request.at)
     lease = _lease(source, request, found.view, found.ino)
     if lease is None and request.body:
         message = (

@@ -159,7 +159,7 @@ def _pending(
     shared = sum(_is_shared(source, obj) for obj in objects)
     reasons = list(islice(_reasons(drop, holders, grace_ns), REASONS_MAX))
     moments = [one for one in source.moments(drop.view) if drop.born <= one < drop.death]
-    if moments and not drop.flat:
+    if moments and drop.waits_for_pins:
         reasons.insert(0, Reason(Why.WORKSPACE_HISTORY, by=drop.view, at=moments[-1]))
     if is_history_alone(drop) and {one.why for one in reasons} == {Why.FLOOR, Why.GRACE}:
         reasons.pop()  # it is deleted once all readers have moved on, whatever its age
@@ -223,7 +223,7 @@ def _reasons(drop: Drop, holders: _Holders, grace_ns: int) -> Iterator[Reason]:
     guards = holders.guards
     if drop.born <= guards.restored_version:
         yield Reason(Why.FOREIGN, at=guards.restored_version)
-    if not drop.flat:
+    if drop.waits_for_pins:
         pins = holders.pins.get(drop.view, [])
         first = bisect_left(pins, drop.born, key=lambda pin: pin[0])
         for version, pin_id, pin in pins[first:]:

@@ -170,6 +170,8 @@ class _Page:
     def _add_ended(self, drop: Drop, key: ChunkKey, chunk: StoredChunk, holds: list[Hold]) -> None:
         if held := self._held(chunk, holds):
             use = self._use_between(drop.view, drop.born, drop.death)
+            if drop.is_given_up:
+                use = Use(is_restored=use.is_restored)
             use = replace(use, is_leased=is_leased(drop, self._guards))
             now_ns = self._guards.cluster_ns
             if use == DEAD and (why := retained_for(self._source, drop, self._retention, now_ns)):

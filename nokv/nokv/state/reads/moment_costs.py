@@ -1,30 +1,47 @@
-"""Measure what moments retain, and find the views that must give up their oldest ones.
+"""Measure what moments retain, and find what the views over their budgets must give up.
 
-The leader does this between entries, in bounded steps. Only `TrimMoments` changes the state.
+A view gives up the large bodies of its oldest moments. These moments remain while the rest fits a
+second, small budget. The leader does this between entries, in bounded steps, and only commands
+change the state.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
 from nokv.state.context import iter_ancestors, load_dentry, load_inode, load_usage, view_of
+from nokv.state.reads.removed_clones import history_pins
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource
-from nokv.state.store.records import Kept, decode_kept
+from nokv.state.store.records import Drop, Kept, decode_drop, decode_kept
 from nokv.state.store.txn import Txn
 from nokv.state.tree.reserved import is_for_private_copies
 from nokv.state.views import moments
+from nokv.types.formats import GIVE_UP_FORMAT
 from nokv.types.limits import PINS_MAX
-from nokv.types.moments import Retained
+from nokv.types.moments import (
+    FLOORS_MAX,
+    GIVEN_UP_MAX,
+    GiveUpBodies,
+    RemovedBody,
+    Retained,
+    TrimMoments,
+)
 
 BUDGET_BYTES_MIN: Final = 1 << 30
 BUDGET_FILES_MIN: Final = 100_000
+"""The least budget of a view. Its moments without large bodies get this much in addition."""
+
+LARGE_BYTES: Final = 1 << 20
+BODIES_MAX: Final = 65_536
+"""Limit of large bodies that one survey gives up."""
 
 ROWS_MAX: Final = 1024
 """`kept/` rows that one step reads."""
@@ -35,30 +52,74 @@ _Sizes = dict[tuple[int, int], tuple[int, int]]
 """(view, moment) -> its bytes and entries."""
 
 
-class Costs(NamedTuple):
-    """A part of what only the moments of a view retain."""
+class Cost(NamedTuple):
+    """Ended holds of a view that only the history retains."""
 
-    kept: list[tuple[int, Kept]]
-    """Each with the newest moment that needs it."""
+    moment: int
+    """The newest one that needs them."""
+    kept: Kept
+    clones: list[int]
+    """The removed clones whose moments need them."""
+
+
+class Costs(NamedTuple):
+    """A part of the costs of a view."""
+
+    found: list[Cost]
     examined: int
     after: bytes
     """Where the next part begins; empty after the last one."""
 
 
 def costs_of(txn: Txn, view: int, after: bytes) -> Costs:
-    """Return the next part. Holds that a pin also keeps are left out."""
-    versions, pins = txn.moments(view), txn.stored_pins(view)
-    if not versions:
-        return Costs([], 0, b"")
+    """Return the next part. Holds that more than the history keeps are left out."""
+    versions, (by_pin, examined) = txn.moments(view), history_pins(txn, view)
+    if not (versions or by_pin):
+        return Costs([], examined, b"")
+    pins = [version for version in txn.stored_pins(view) if version not in by_pin]
+    history_only = sorted(by_pin)
     prefix = keys.KEPT_PREFIX + keys.pack(view)
-    start, end = prefix + max(after, keys.pack(versions[0])), keys.after_prefix(prefix)
-    rows, found = list(islice(txn.scan(Family.META, start, end), ROWS_MAX + 1)), []
+    start = prefix + max(after, keys.pack(min([*versions, *history_only])))
+    rows = list(islice(txn.scan(Family.META, start, keys.after_prefix(prefix)), ROWS_MAX + 1))
+    found = []
     for key, value in rows[:ROWS_MAX]:
         newest, oldest = keys.U64X2.unpack_from(key, len(prefix))
-        last = versions[bisect_right(versions, newest) - 1]
-        if last >= oldest and bisect_left(pins, oldest) == bisect_right(pins, newest):
-            found.append((last, decode_kept(value)))
-    return Costs(found, len(rows), rows[-1][0][len(prefix) :] if len(rows) > ROWS_MAX else b"")
+        if _between(pins, oldest, newest):
+            continue
+        clones = [clone for pin in _between(history_only, oldest, newest) for clone in by_pin[pin]]
+        needing = [*_between(versions, oldest, newest), *(txn.moments(one)[-1] for one in clones)]
+        if needing:
+            found.append(Cost(max(needing), decode_kept(value), clones))
+        examined += 1 + len(clones)
+    after = rows[-1][0][len(prefix) :] if len(rows) > ROWS_MAX else b""
+    return Costs(found, max(examined, len(rows)), after)
+
+
+def _between(versions: Sequence[int], oldest: int, newest: int) -> Sequence[int]:
+    return versions[bisect_left(versions, oldest) : bisect_right(versions, newest)]
+
+
+@dataclass
+class _Sums:
+    """Bytes and files, by the newest moment that needs them."""
+
+    sizes: Counter[int] = field(default_factory=Counter)
+    files: Counter[int] = field(default_factory=Counter)
+
+    def add(self, moment: int, size_bytes: int, files: int) -> None:
+        self.sizes[moment] += size_bytes
+        self.files[moment] += files
+
+    def of(self, versions: Sequence[int]) -> tuple[int, int]:
+        return sum(self.sizes[one] for one in versions), sum(self.files[one] for one in versions)
+
+
+class _Excess(NamedTuple):
+    """The oldest moments of a view, which its budget does not cover."""
+
+    versions: list[int]
+    own: _Sums
+    """The costs without those that removed clones share, because these end with the clones."""
 
 
 def describe(txn: Txn, view: int, size_bytes: int, files: int) -> Retained:
@@ -69,18 +130,28 @@ def describe(txn: Txn, view: int, size_bytes: int, files: int) -> Retained:
     return Retained(view, path, bool(record.dead), is_on, wall_ns, size_bytes, files)
 
 
+def _is_large(drop: Drop) -> bool:
+    """Whether a row has a whole large body that counts as a cost."""
+    return drop.size_bytes >= LARGE_BYTES and drop.pins is not None and not drop.history
+
+
 class Survey:
     """One pass over all views. The state may change between its steps."""
 
     def __init__(self, txn: Txn, now_ns: int, before: Survey | None = None) -> None:
-        self.floors: list[tuple[int, int]] = []
-        """For `TrimMoments`."""
         self.retained: list[Retained] = []
         self._txn, self._now_ns = txn, now_ns
+        self._floors: dict[int, int] = {}
+        self._bodies: list[RemovedBody] = []
         self._sizes: _Sizes = {}
         self._known_sizes: _Sizes = {} if before is None else before._sizes  # noqa: SLF001
+        self._small: dict[int, tuple[int, ...]] = {}
+        """View -> the newest moment, bytes and files of an excess that has no large body."""
+        self._known_small = {} if before is None else before._small  # noqa: SLF001
         self._nested: dict[int, list[int]] = defaultdict(list)
         self._freed_pins: Counter[int] = Counter()
+        self._excesses: dict[int, _Excess] = {}
+        self._holds = set(moments.holds_of(txn))
         self._work = self._run()
 
     def step(self) -> bool:
@@ -92,36 +163,110 @@ class Survey:
                 return True
         return False
 
+    def take_command(self) -> TrimMoments | GiveUpBodies | None:
+        """Return the next command for what was found so far."""
+        if self._floors:
+            views = list(islice(self._floors, FLOORS_MAX))
+            return TrimMoments(tuple((view, self._floors.pop(view)) for view in views))
+        bodies = tuple(self._bodies[:GIVEN_UP_MAX])
+        del self._bodies[:GIVEN_UP_MAX]
+        return GiveUpBodies(bodies) if bodies else None
+
     def _run(self) -> Iterator[int]:
         """Do the work, and yield its cost wherever it can pause."""
         txn, views = self._txn, sorted(self._txn.views())
-        holds = set(moments.holds_of(txn))
         for view in views:
             if (record := txn.view(view)) is not None and record.holder is not None:
                 self._nested[record.holder[0]].append(view)
             yield 1
         for view in views:
-            yield from self._look_at(view, holds)
+            yield from self._look_at(view)
+            yield VIEW_COST
+        yield from self._find_large_bodies()
+        for view, excess in self._excesses.items():
+            self._limit_remainder(view, excess)
             yield VIEW_COST
 
-    def _look_at(self, view: int, holds: set[tuple[int, int]]) -> Iterator[int]:
-        txn, sizes, files, after = self._txn, Counter[int](), Counter[int](), b"\0"
+    def _look_at(self, view: int) -> Iterator[int]:
+        txn, total, own, after = self._txn, _Sums(), _Sums(), b"\0"
+        clones: set[int] = set()
         while after:
             found, examined, after = costs_of(txn, view, after)
-            for version, kept in found:
-                sizes[version] += kept.size_bytes
-                files[version] += kept.holds
+            for cost in found:
+                total.add(cost.moment, cost.kept.size_bytes, cost.kept.holds)
+                clones.update(cost.clones)
+                if not cost.clones:
+                    own.add(cost.moment, cost.kept.size_bytes, cost.kept.holds)
             yield examined
         is_crowding = self._crowds_origin(view)  # one without moments will free its pin too
-        if not txn.moments(view):
+        if txn.view(view) is None or not (txn.moments(view) or clones):
             return
-        self.retained.append(describe(txn, view, sizes.total(), files.total()))
-        over = moments.dispensable(txn, view, holds, self._now_ns)
-        if over and not (is_crowding or self._is_private(view)):
-            first = yield from self._first_affordable(view, sizes, files)
-            over = [one for one in over if one < first]
-        if over:
-            self.floors.append((view, over[-1] + 1))
+        self.retained.append(describe(txn, view, total.sizes.total(), total.files.total()))
+        over = self._dispensable(view)
+        if over and (is_crowding or self._is_private(view)):
+            self._end(view, over)
+        if not (over or clones):
+            return
+        first = yield from self._first_affordable([view, *sorted(clones)], total)
+        for clone in sorted(clones):
+            # A clone keeps its pin until its last moment, so ending only some would free nothing.
+            if max(txn.moments(clone), default=0) < first:
+                self._end(clone, self._dispensable(clone))
+            yield 1
+        over = [version for version in over if version < first]
+        if txn.counters.format < GIVE_UP_FORMAT:
+            self._end(view, over)
+        elif over:
+            self._excesses[view] = _Excess(over, own)
+
+    def _dispensable(self, view: int) -> list[int]:
+        return moments.dispensable(self._txn, view, self._holds, self._now_ns)
+
+    def _end(self, view: int, oldest: list[int]) -> None:
+        if oldest:
+            self._floors[view] = max(oldest[-1] + 1, self._floors.get(view, 0))
+
+    def _find_large_bodies(self) -> Iterator[int]:
+        """Give up the large bodies of each excess, and subtract them from its costs.
+
+        The collector's queue can be long. So it is read again only if an excess has changed.
+        """
+        searched = {}
+        for view, excess in self._excesses.items():
+            self._small[view] = excess.versions[-1], *excess.own.of(excess.versions)
+            if self._small[view] != self._known_small.get(view):
+                searched[view] = excess
+        after = 0
+        while searched:
+            queue = self._txn.scan(Family.DROP, keys.pack(after + 1), b"\xff" * 8)
+            if not (rows := list(islice(queue, ROWS_MAX))):
+                return
+            for key, value in rows:
+                after, drop = int.from_bytes(key), decode_drop(value)
+                if drop.view in searched and _is_large(drop):
+                    self._give_up(after, drop, searched[drop.view])
+                    yield VIEW_COST // 8
+                yield 1
+
+    def _give_up(self, number: int, drop: Drop, excess: _Excess) -> None:
+        """Give up a large body if only the excess shows it."""
+        showing = _between(self._txn.pins(drop.view), drop.born, drop.death - 1)
+        if not showing or not set(excess.versions).issuperset(showing):
+            return
+        excess.own.add(showing[-1], -drop.size_bytes, -1)
+        self._small.pop(drop.view, None)
+        if len(self._bodies) < BODIES_MAX:
+            self._bodies.append(RemovedBody(number, drop.view, drop.inode, drop.body))
+
+    def _limit_remainder(self, view: int, excess: _Excess) -> None:
+        """End the oldest moments of an excess, until the others fit the small budget."""
+        count = 0
+        while count < len(excess.versions):
+            n_bytes, n_files = excess.own.of(excess.versions[count:])
+            if n_bytes <= BUDGET_BYTES_MIN and n_files <= BUDGET_FILES_MIN:
+                break
+            count += 1
+        self._end(view, excess.versions[:count])
 
     def _is_private(self, view: int) -> bool:
         txn = self._txn
@@ -141,21 +286,26 @@ class Survey:
         left = self._txn.limited_pins(record.origin) - self._freed_pins[record.origin]
         return left >= PINS_MAX // 2
 
-    def _first_affordable(
-        self, view: int, sizes: Counter[int], files: Counter[int]
-    ) -> Generator[int, None, int]:
-        """Return the oldest moment from which on the hourly ones are within the view's budget."""
-        versions = self._txn.moments(view)
-        first_recent = moments.recent(self._txn.history, self._now_ns)[0]
+    def _first_affordable(self, views: list[int], costs: _Sums) -> Generator[int, None, int]:
+        """Return the oldest moment from which on the hourly ones are within the budget.
+
+        `views`: the one that pays, and the removed clones that it pays for. The largest one counts.
+        """
+        moments_of = {view: set(self._txn.moments(view)) for view in views}
+        versions = sorted(set[int]().union(*moments_of.values()))
+        first_recent = min(moments.recent(self._txn.history, self._now_ns), default=0)
         for at, version in enumerate(versions):
-            hourly = [one for one in versions[at:] if one < first_recent]
-            n_bytes, n_files = sum(sizes[one] for one in hourly), sum(files[one] for one in hourly)
+            n_bytes, n_files = costs.of([one for one in versions[at:] if one < first_recent])
             bytes_max, files_max = BUDGET_BYTES_MIN, BUDGET_FILES_MIN
-            for one in versions[at:]:
+            later = (
+                (view, one) for one in versions[at:] for view in views if one in moments_of[view]
+            )
+            for view, moment in later:
                 if n_bytes <= bytes_max and n_files <= files_max:
                     break
-                size_bytes, entries = yield from self._size(view, one)
+                size_bytes, entries = yield from self._size(view, moment)
                 bytes_max, files_max = max(bytes_max, 2 * size_bytes), max(files_max, 2 * entries)
+                yield 1
             if n_bytes <= bytes_max and n_files <= files_max:
                 return version
         return first_recent

@@ -188,9 +188,9 @@ def list_retained(txn: Txn, caller: Caller, request: ListRetained) -> RetainedRe
         record = view_of(txn, view)
         part = costs_of(txn, view, request.after[keys.VIEW_BYTES :] * (key == first))
         cost += VIEW_COST + part.examined
-        if not record.shard and (not record.dead or txn.moments(view)):
-            size_bytes = sum(one.size_bytes for _, one in part.kept)
-            row = describe(txn, view, size_bytes, sum(one.holds for _, one in part.kept))
+        if not record.shard and (not record.dead or txn.moments(view) or part.found):
+            size_bytes = sum(cost.kept.size_bytes for cost in part.found)
+            row = describe(txn, view, size_bytes, sum(cost.kept.holds for cost in part.found))
             if caller.uid and record.holder and not may_reach(txn, caller, *record.holder[:2]):
                 row = replace(row, path=b"")
             rows.append(row)

@@ -46,7 +46,7 @@ from nokv.state.reads import (
     diff,
     events,
     gc,
-    history,
+    generations,
     holds,
     list_locks,
     list_trash,
@@ -79,7 +79,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
-from nokv.state.tree.moment_access import MomentSource, has_still, need_still
+from nokv.state.tree.moment_access import MomentSource, has_still, need_contents, need_still
 from nokv.state.tree.permissions import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, leads_to, resolve, resolve_parent
@@ -215,7 +215,8 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
         return AttrReply(attr, moved=moved, hole_bytes=hole_bytes)
     inode = need_inode(source, attr.view, attr.inode)
     access = has_still(source, (attr.view, attr.inode), permissions(inode, caller))
-    chunks = whole_map(source, attr, request) if access & R and not moved else None
+    has_map = access & R and not (moved or inode.is_given_up)
+    chunks = whole_map(source, attr, request) if has_map else None
     return AttrReply(attr, access, chunks, moved, hole_bytes)
 
 
@@ -234,6 +235,8 @@ def _access(source: Source, caller: Caller, request: Access) -> AttrReply:
         raise InvalidArgument(message)
     found = resolve(source, caller, READER, request.at)
     _need(source, found, caller, request.mask)
+    if request.mask & R:
+        need_contents(found.inode, request.at)
     cover = cover_of(source, caller) if request.mask & W else None
     if cover is not None and not cover.may_write(found.view):
         raise outside(request.at)
@@ -463,7 +466,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **list_trash.HANDLERS,
     **compare.HANDLERS,
     **diff.HANDLERS,
-    **history.HANDLERS,
+    **generations.HANDLERS,
     **log.HANDLERS,
     **merging.HANDLERS,
     **moments.HANDLERS,

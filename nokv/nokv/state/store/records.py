@@ -18,6 +18,7 @@ from xxhash import xxh3_64_digest
 from nokv.types.formats import (
     CHUNK_SUM_FORMAT,
     FIRST_STATE_FORMAT,
+    GIVE_UP_FORMAT,
     HISTORY_FORMAT,
     OWN_CHANGES_FORMAT,
     since,
@@ -167,6 +168,8 @@ class Inode(Strict, frozen=True):
     """From `SetEtag`. A copy keeps it and a write clears it."""
     copied: Annotated[int, since(27)] = 0
     """The last generation with which a copy or a merge replaced earlier contents."""
+    is_given_up: Annotated[bool, since(GIVE_UP_FORMAT)] = False
+    """Its body may be deleted. Only old records have this mark, and only moments show those."""
 
 
 class Dentry(Strict, frozen=True):
@@ -589,6 +592,16 @@ class Drop(Strict, frozen=True):
     pins: tuple[int, int] | None = None
     """The oldest and newest pin that kept it when it ended; None without such a pin or without
     bytes."""
+    is_given_up: Annotated[bool, since(GIVE_UP_FORMAT)] = False
+    """The moments that show this body have the mark `Inode.is_given_up`, and no pin shows it."""
+
+    @property
+    def waits_for_pins(self) -> bool:
+        """Whether the pins and moments between its birth and its death keep it.
+
+        A flattened view owns everything that its pins show.
+        """
+        return not (self.flat or self.is_given_up)
 
 
 class Kept(Strict, frozen=True):

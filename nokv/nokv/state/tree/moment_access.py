@@ -1,17 +1,18 @@
 """Who may read what at a moment (docs/reference/rules.md: Recent states).
 
 Nobody has chosen to publish a moment. So each permission check must pass as it was then, and also
-with the rights and the place that the inode has now, or had last.
+with the rights and the place that the inode has now, or had last. The first half is the ordinary
+check on the old records. This module adds the second half, from the inode's *fate*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nokv.errors import PermissionDenied, VersionNotPinned
+from nokv.errors import NotSupported, PermissionDenied, VersionNotPinned
 from nokv.state.context import (
     S_IFMT,
     enter,
@@ -26,10 +27,14 @@ from nokv.state.context import (
 from nokv.state.store import graves, keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Shard, Source
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Inode, View, born_of
 from nokv.state.tree.permissions import STICKY, R, W, X, as_owner, may
 from nokv.state.tree.token_cover import ANCESTOR, ROOT, Place, cover_of
-from nokv.types.values import Caller
+from nokv.types.values import At, Caller
+
+_NO_DIRECTORY: Final = 0
+"""The parent of a trash, and of a removed tree."""
 
 
 class _Last(NamedTuple):
@@ -55,6 +60,15 @@ class _Fate(NamedTuple):
     """The inode itself while it lives; later, the one of the same type that has its name."""
 
 
+def _best(fates: Iterable[_Fate]) -> _Fate:
+    """Return the fate that counts for a file with names in several directories.
+
+    A name that still exists comes first, because an owner who has removed the open name and kept
+    the closed one has closed the file. Among equal names one open way is enough, as in the present.
+    """
+    return max(fates, key=lambda fate: (fate.is_alive, fate.is_open, fate.may_replace))
+
+
 class MomentSource(PinnedSource):
     """A moment, with the additional checks for one caller."""
 
@@ -71,8 +85,10 @@ class MomentSource(PinnedSource):
         """Whether a view has this moment, and a token may read it there."""
         if self.at_version not in self.shard.moments(view):
             return False
-        cover = self._cover
-        return cover is None or (cover.may_write(view) and self._granted() < self.at_version)
+        if self._cover is None:
+            return True
+        # A new token must not see what was removed before its owner decided to share the directory.
+        return self._cover.may_write(view) and self._granted() < self.at_version
 
     def _granted(self) -> int:
         """Return a version of this shard at which the token existed.
@@ -81,7 +97,7 @@ class MomentSource(PinnedSource):
         """
         assert self._cover is not None
         numbers = self._cover.views if self.number else (self._caller.token,)
-        rows = (self.shard.get(Family.META, keys.granted(one)) for one in numbers)
+        rows = (self.shard.get(Family.META, keys.granted(number)) for number in numbers)
         return max(int.from_bytes(row or b"") for row in rows)
 
     def enter(self, number: int) -> None:
@@ -110,8 +126,11 @@ class MomentSource(PinnedSource):
         fate = self._fate(place)
         if fate is None or not self._passes(fate, mask):
             return False
-        is_contents = mask & R and is_regular(fate.inode)
-        return not is_contents or fate.may_replace or fate.inode.uid == self._caller.uid
+        reads_contents = mask & R and is_regular(fate.inode)
+        if not reads_contents:
+            return True
+        # An owner may have removed a secret from a readable file, so 'r' alone is not enough.
+        return fate.inode.uid == self._caller.uid or fate.may_replace
 
     def need(self, place: Place, mask: int) -> None:
         """Raise PermissionDenied unless `allows`."""
@@ -134,7 +153,8 @@ class MomentSource(PinnedSource):
         if not self._caller.uid or self._is_top(place):
             return
         is_own = inode.uid == self._caller.uid and not as_stranger
-        if not any(self._was_open(one, is_own=is_own) for one in self._above(place, inode)):
+        directories = self._above(place, inode)
+        if not any(self._was_open(directory, is_own=is_own) for directory in directories):
             message = "permission denied: a directory above this is or was closed to uid {}"
             raise PermissionDenied(message, self._caller.uid)
 
@@ -151,8 +171,8 @@ class MomentSource(PinnedSource):
             if self._is_top(place):
                 return True
             is_own |= inode.uid == self._caller.uid
-            (place,) = self._above(place, inode)
-            if place is not None and not place[1]:  # a trash, or a removed tree
+            (place,) = self._above(place, inode)  # a directory has only one name
+            if place is not None and place[1] == _NO_DIRECTORY:
                 return False
         return is_own
 
@@ -160,8 +180,10 @@ class MomentSource(PinnedSource):
         """Return the directories that had an inode; None if its view has moved since."""
         record = view_of(self, place[0])
         if place[1] == record.root:
-            return [_entry_of(record)[0] if record.arrived < self.at_version else None]
-        return [(place[0], one) for one in _directories(self, place, inode)]
+            directory, _ = _entry_of(record)
+            has_moved = record.arrived >= self.at_version
+            return [None if has_moved else directory]
+        return [(place[0], number) for number in _directories(self, place, inode)]
 
     def _then(self, place: Place) -> Inode | None:
         """Return an inode as it was; in a view without this moment, only an unchanged one."""
@@ -174,29 +196,39 @@ class MomentSource(PinnedSource):
     # ------------------------------------------------------------------ now
 
     def _passes(self, fate: _Fate, mask: int) -> bool:
+        """Whether the last place and rights of an inode allow something, and those of its heir."""
         if not (fate.is_open and may(fate.inode, self._owner, mask)):
             return False
-        is_own = fate.inode.uid == self._caller.uid
-        return is_own or fate.heir is None or may(fate.heir[1], self._owner, mask)
+        if fate.inode.uid == self._caller.uid or fate.heir is None:
+            return True
+        # Editors save by replacing a file. So closing the new inode must close the old one too.
+        _, heir = fate.heir
+        return may(heir, self._owner, mask)
 
     def _fate(self, start: Place) -> _Fate | None:
-        """Return the fate of an inode, or None if nothing is known of it."""
+        """Return the fate of an inode, or None if nothing is known of it.
+
+        A fate follows from that of the directory. So walk up to a known one, and then down again.
+        """
         way: list[tuple[Place, _Last]] = []
         place = start
         while place not in self._fates:
-            self._fates[place] = None
+            self._fates[place] = None  # last places are from different times, and can form a cycle
             last = self._last(place)
-            if last is not None and self._is_top(place):
+            if last is None:
+                break
+            if self._is_top(place):
                 self._fates[place] = self._fate_of_top(place, last)
-            elif last is not None:
-                way.append((place, last))
-                place = last.directories[0]
+                break
+            way.append((place, last))
+            place = last.directories[0]
         for place, last in reversed(way):
-            fates = (self._below(self._fate(one), place, last) for one in last.directories)
-            self._fates[place] = max(fates, key=lambda fate: fate[:3])
+            parents = map(self._fate, last.directories)
+            self._fates[place] = _best(self._below(parent, place, last) for parent in parents)
         return self._fates[start]
 
     def _fate_of_top(self, place: Place, last: _Last) -> _Fate:
+        """Return the fate of the root or of a token's scope, which a rollback may replace."""
         now = place
         if self._cover is not None:
             view = self._cover.views[view_of(self, place[0]).scope]
@@ -210,16 +242,19 @@ class MomentSource(PinnedSource):
         if parent is None:
             is_own = inode.uid == uid
             return _Fate(is_alive=False, is_open=is_own, may_replace=False, inode=inode, heir=None)
-        is_alive, may_replace, heir = parent.is_alive and last.is_named, parent.may_replace, None
+        is_alive = parent.is_alive and last.is_named
+        may_replace, heir = parent.may_replace, None
         if parent.heir is not None:
             at, directory = parent.heir
             heir = (place, inode) if is_alive else self._namesake(at, last)
+            # Anybody could create a directory under a removed one's name. That gives no rights.
             if directory.uid == parent.inode.uid:
                 is_shared = not directory.mode & STICKY and may(directory, self._caller, W | X)
                 may_replace = is_shared or directory.uid == uid
         return _Fate(is_alive, self._passes(parent, X), may_replace, inode, heir)
 
     def _namesake(self, directory: Place, last: _Last) -> tuple[Place, Inode] | None:
+        """Return the present inode that has the name and the type of a removed one."""
         dentry = load_dentry(self.shard, *directory, last.name)
         if dentry is None or dentry.file_type << 12 != last.inode.mode & S_IFMT:
             return None
@@ -234,27 +269,38 @@ class MomentSource(PinnedSource):
         return self.shard.get(Family.INODE, key)
 
     def _last(self, place: Place) -> _Last | None:
+        """Return the present or last state of an inode. The trash counts as removed."""
         view, ino = place
         record = self.view(view)
         if record is None:
             return None
         now = None if self._record(place) is None else load_inode(self.shard, *place)
-        if now is not None and ino != record.root:
-            named = set(_directories(self.shard, place, now)) - {0, record.trash}
-            if named:
-                return _Last(now, [(view, one) for one in sorted(named)], now.name, is_named=True)
-        last, grave = self._then(place), graves.load(self.shard, *place)
-        if grave is not None:
-            last = last or ANCESTOR
-            last = replace(last, mode=grave.mode, uid=grave.uid, gid=grave.gid, acls=grave.acls)
-            if grave.place is not None:
-                last = replace(last, parent=grave.place[0], name=grave.place[1])
-        if ino == record.root and (root := now or last) is not None:
+        if ino == record.root:
+            if (root := now or self._removed(place)) is None:
+                return None
             directory, name = _entry_of(record)
-            return _Last(root, [directory], name, not (record.dead or record.trashed_from))
-        if last is None:
+            return _Last(root, [directory], name, is_named=not (record.dead or record.trashed_from))
+        if now is not None:
+            named = set(_directories(self.shard, place, now)) - {_NO_DIRECTORY, record.trash}
+            if named:
+                directories = [(view, number) for number in sorted(named)]
+                return _Last(now, directories, now.name, is_named=True)
+        if (removed := self._removed(place)) is None:
             return None
-        return _Last(now or last, [(view, last.parent)], last.name, is_named=False)
+        # In the trash, an inode has its present rights, but the place from which it came.
+        return _Last(now or removed, [(view, removed.parent)], removed.name, is_named=False)
+
+    def _removed(self, place: Place) -> Inode | None:
+        """Return an inode of the moment, with the later rights and place that its grave notes."""
+        inode, grave = self._then(place), graves.load(self.shard, *place)
+        if grave is None:
+            return inode
+        inode = inode or ANCESTOR  # a directory that was made and removed after the moment
+        inode = replace(inode, mode=grave.mode, uid=grave.uid, gid=grave.gid, acls=grave.acls)
+        if grave.place is None:
+            return inode
+        parent, name = grave.place
+        return replace(inode, parent=parent, name=name)
 
 
 def _entry_of(record: View) -> tuple[Place, bytes]:
@@ -264,7 +310,9 @@ def _entry_of(record: View) -> tuple[Place, bytes]:
 
 
 def _directories(source: Source, place: Place, inode: Inode) -> list[int]:
-    names = names_inside(source, *place) if inode.nlink > 1 and not is_directory(inode) else []
+    """Return the directories of a view that name an inode."""
+    has_links = inode.nlink > 1 and not is_directory(inode)
+    names = names_inside(source, *place) if has_links else []
     return [directory for directory, _ in names] or [inode.parent]
 
 
@@ -274,8 +322,19 @@ def need_still(source: Source, place: Place, mask: int) -> None:
         source.need(place, mask)
 
 
+def need_contents(inode: Inode, at: At) -> None:
+    """Raise NotSupported if the history has given up the body of an old inode.
+
+    Clients of 0.5.0 know that error. They would take Stale for a removed file, and skip it.
+    """
+    if inode.is_given_up:
+        message = "the history lists {}, but has given up its contents to stay within its budget"
+        hint = "a later time may have them; a snapshot keeps large files for as long as you choose"
+        raise NotSupported(message, printable_at(at), hint=hint)
+
+
 def has_still(source: Source, place: Place, mask: int) -> int:
     """Return those of the permissions that `need_still` accepts."""
     if type(source) is not MomentSource:
         return mask
-    return sum(one for one in (R, W, X) if mask & one and source.allows(place, one))
+    return sum(bit for bit in (R, W, X) if mask & bit and source.allows(place, bit))

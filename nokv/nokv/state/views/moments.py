@@ -45,7 +45,7 @@ def is_due(txn: Txn, now_ns: int) -> bool:
         return False
     if history.is_outdated or history.next_drop != txn.counters.next_drop:
         return True
-    later = newest.version + 2
+    later = newest.version + 2  # `RecordMoment` takes two versions, and the moment has the first
     events = txn.scan(Family.EVENT, keys.pack(later), b"\xff" * 9)
     return txn.counters.first_event >= later or next(events, None) is not None
 

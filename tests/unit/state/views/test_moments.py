@@ -1,24 +1,38 @@
 """Which moments remain, what they cost, and how they end."""
 
+import os
+from itertools import pairwise
+
 import pytest
 from tests.unit.state.counting import work
 from tests.unit.state.remembering import Remembering
 from tests.unit.state.shard import ALICE, BOB, at
 
-from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge, VersionNotPinned
+from nokv.errors import (
+    InvalidArgument,
+    NotPermitted,
+    NotSupported,
+    ResultTooLarge,
+    VersionNotPinned,
+)
 from nokv.state.reads import moment_costs
 from nokv.state.store.families import Family
 from nokv.types.commands import Collected, CreateBackup, ExpireSession, Reap, ReserveNames
+from nokv.types.copies import Copy, CopyMode, CopyRange
+from nokv.types.gc import GetPendingDrops
 from nokv.types.moments import (
     HELD_MOMENTS_MAX,
     HOUR_NS,
     MINUTE_NS,
     ChangeHistory,
+    GiveUpBodies,
     HistoryChange,
     HoldMoment,
     ListRetained,
+    RemovedBody,
     SetHistory,
 )
+from nokv.types.reads import Access, BodyMap, Lookup
 from nokv.types.trash import EmptyTrash, Trash
 
 GIB = 1 << 30
@@ -91,10 +105,90 @@ def churn(shard, path="w/f", hours=6):
         shard.write(path, 4 * GIB)
 
 
+def complete(shard, path):
+    """Return the moments at which a file can be read."""
+    maps = (BodyMap(at(path), 0, 1, version) for version in shard.times(path))
+    return [request.at_version for request in maps if shard.outcome(request) is None]
+
+
+def test_checkpoints_cost_their_own_contents_but_no_time(shard):
+    shard.write("w/thesis")
+    shard.minutes(60, step=30)
+    shard.remove("w/thesis")
+    churn(shard, hours=20)
+    shard.settle()
+    assert complete(shard, "w/thesis") == shard.times("w/thesis") != []
+    assert len(complete(shard, "w/f")) <= 4
+    assert len(shard.times("w/f")) >= 20
+    assert len(shard.named()) <= 6
+    shard.minutes(2 * DAY, step=60)
+    shard.settle()
+    assert (len(shard.named()), shard.count(Family.HISTORY)) == (1, 0)
+
+
+def test_a_file_without_its_contents_never_reads_as_zeros(shard):
+    (version,) = shard.times("w/f")
+    churn(shard)
+    shard.settle()
+    for request in BodyMap(at("w/f"), 0, 1, version), Access(at("w/f"), os.R_OK, version):
+        assert shard.outcome(request) is NotSupported
+    copy = Copy(at("w/f"), at("w"), b"copy", CopyMode.CREATE, 0o644, version)
+    assert shard.fails(copy) is NotSupported
+    assert shard.fails(CopyRange(at("w/f"), at("w/f"), 0, 0, 1, version)) is NotSupported
+    found = shard.read(Lookup(at("w"), b"f", version, map_bytes=1000))
+    assert (found.attr.size, found.chunks, found.hole_bytes) == (4 * GIB, None, 0)
+
+
+def test_a_body_that_a_snapshot_shows_is_not_given_up(shard):
+    shard.snapshot("w", "s")
+    churn(shard)
+    drops = shard.read(GetPendingDrops()).rows
+    bodies = tuple(RemovedBody(one.drop, one.view, one.inode, one.body) for one in drops)
+    shard.internal(GiveUpBodies(bodies))
+    assert complete(shard, "w/f")[0] == shard.times("w/f")[0]
+    assert shard.times("w/f")[1] not in complete(shard, "w/f")
+
+
+def test_the_moments_without_large_bodies_have_a_budget_too(shard, monkeypatch):
+    monkeypatch.setattr(moment_costs, "BUDGET_BYTES_MIN", 25)
+    for _ in range(12):
+        shard.write("w/small")
+        churn(shard, hours=1)
+    assert len(complete(shard, "w/f")) < len(complete(shard, "w/small")) <= 7
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_the_origin_pays_for_its_removed_clones(shard, depth):
+    shard.mkdir("w/config")
+    shard.write("w/thesis")
+    for hour in range(12):
+        paths = ["w/config", *(f"clone-{hour}-{level}" for level in range(depth))]
+        for source, path in pairwise(paths):
+            shard.clone(source, path)
+        churn(shard, hours=1)
+        for path in paths[1:]:
+            shard.remove(path)
+        shard.settle()
+    retained = sum(one.size_bytes for one in shard.read(ListRetained()).rows)
+    checkpoints = len(shard.named()) - 2
+    assert (checkpoints - 1) * 4 * GIB <= retained <= checkpoints * 4 * GIB <= 16 * GIB
+    assert len(complete(shard, "w/thesis")) >= 12
+
+
+def test_a_removed_clone_may_retain_what_it_shows(shard):
+    shard.clone("w", "copy")
+    shard.minutes(60, step=30)
+    shard.remove("w")
+    shard.minutes(DAY + 60, step=60)
+    shard.remove("copy")
+    shard.minutes(600, step=60)
+    assert complete(shard, "copy/f")
+
+
 def test_the_workspaces_in_a_view_add_nothing_to_its_budget(shard):
     shard.write("w/data", 1000 * GIB)
     churn(shard, "f", 10)
-    assert len(shard.times("f")) <= 4 < len(shard.times("w/f"))
+    assert len(complete(shard, "f")) <= 4 < len(complete(shard, "w/f"))
 
 
 def test_many_small_files_count_too(shard, monkeypatch):
@@ -102,17 +196,17 @@ def test_many_small_files_count_too(shard, monkeypatch):
     for _ in range(10):
         shard.minutes(60, step=30)
         shard.write("w/small")
-    assert len(shard.times("w/small")) <= 6
+    assert len(shard.times("w/small")) <= 7
 
 
 def test_a_hold_outlasts_age_and_budget_but_not_its_session(shard):
     (version,) = shard.times("w/f")
     shard.do(HoldMoment(at(), version))
     churn(shard, hours=30)
-    assert shard.times("w/f")[0] == version
+    assert complete(shard, "w/f")[0] == version
     shard.internal(ExpireSession(shard.session))
     shard.minutes()
-    assert len(shard.times("w/f")) <= 4
+    assert len(complete(shard, "w/f")) <= 4
 
 
 def test_holds_have_a_limit(shard):
@@ -205,8 +299,8 @@ def longest_step(workspaces: int) -> int:
             shard.internal(op)
 
     shard.create("changed")
-    costs += [work(tick) for _ in range(workspaces // 5)]
-    assert len(shard.times(f"w{workspaces - 1}/f")) < len(shard.times(""))
+    costs += [work(tick) for _ in range(workspaces // 3)]
+    assert len(complete(shard, f"w{workspaces - 1}/f")) < len(shard.times(""))
     costs.append(work(lambda: shard.read(ListRetained())))
     costs.append(work(lambda: shard.internal(SetHistory(is_on=False))))
     while shard.machine.pending_work():

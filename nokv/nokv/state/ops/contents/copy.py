@@ -46,7 +46,7 @@ from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.directories import Directory, searchable
 from nokv.state.tree.inodes import add_size, with_xattr
-from nokv.state.tree.moment_access import MomentSource, need_still
+from nokv.state.tree.moment_access import MomentSource, need_contents, need_still
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
@@ -148,6 +148,7 @@ def _open(ctx: Context, at: At, version: int) -> _Body:
     need_regular(found.inode, at)
     permissions.need(found.inode, ctx.caller, permissions.R)
     need_still(source, (found.view, found.ino), permissions.R)
+    need_contents(found.inode, at)
     return _Body(source, found)
 
 

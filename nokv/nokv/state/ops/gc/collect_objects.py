@@ -2,7 +2,7 @@
 
 The objects of an ended hold [born, death) are safe to delete when all of this is true:
 
-- No pin of the hold's view and no lease lies in it.
+- No pin of the hold's view and no lease lies in it. Nor does a moment, unless it has given it up.
 - The oldest read version of every live session is at or above `death`.
 - The grace period has passed.
 - No earlier state that is retained needs it (`retention.py`).
@@ -177,8 +177,7 @@ def is_safe(drop: Drop, guards: Guards, grace_ns: int) -> bool:
         return False
     if guards.cluster_ns - drop.cluster_ns <= grace_ns:
         return False
-    # A flattened view owns everything that its pins show.
-    if not drop.flat and _any_within(guards.pins(drop.view), drop.born, drop.death):
+    if drop.waits_for_pins and _any_within(guards.pins(drop.view), drop.born, drop.death):
         return False
     return not is_leased(drop, guards)
 
@@ -372,7 +371,7 @@ def _named_rows(ctx: Context, op: Collected) -> Iterator[tuple[int, Drop, _Ended
         if value is None:
             continue
         drop = decode_drop(value)
-        if not drop.flat and txn.pinned_within(drop.view, drop.born, drop.death):
+        if drop.waits_for_pins and txn.pinned_within(drop.view, drop.born, drop.death):
             continue
         chunks = _chunks(txn, drop)
         named.append((number, drop, chunks, through))
