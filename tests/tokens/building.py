@@ -670,7 +670,7 @@ ALLOWED: dict[type, Builder] = {
     v.ListViews: lambda _: v.ListViews(),
     copies.GetQuota: lambda d: copies.GetQuota(d.address(is_directory)),
     schedules.ListSchedules: lambda _: schedules.ListSchedules(),
-    trash.ListTrash: lambda _: trash.ListTrash(),
+    trash.ListTrash: lambda _: trash.ListTrash(restorable=True),
     diffs.Diff: _diff,
     diffs.History: lambda d: diffs.History(d.address(is_file)),
     locks.TestLock: lambda d: locks.TestLock(

@@ -35,13 +35,14 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    NotPermitted,
     NotSupported,
     OutsideRoot,
     PermissionDenied,
     Remedy,
 )
 from nokv.paging import Pages
-from nokv.types.formats import TRASH_FORMAT
+from nokv.types.formats import OWNED_TRASH_FORMAT, TRASH_FORMAT
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of
@@ -58,7 +59,7 @@ from nokv.types.trash import (
     TrashPage,
     TrashRow,
 )
-from nokv.types.values import At, Attr, FileType
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import CloneFirst
 from nokv.wire.codec import expect
 
@@ -73,6 +74,11 @@ def id_of(entry: Entry) -> Id:
     """Return the id of an entry. Raise InvalidArgument if it is not an entry."""
     check("trash", "entry", "Entry", entry)
     return entry if isinstance(entry, tuple) else (entry.view, entry.trash)
+
+
+def deletable(caller: Caller, rows: Iterable[TrashRow]) -> tuple[TrashRow, ...]:
+    """Return those of the listed entries that the caller may delete permanently."""
+    return tuple(row for row in rows if not caller.token or row.uid == caller.uid)
 
 
 @checked_methods
@@ -107,7 +113,8 @@ class TrashCan(Part):
         """Return the caller's entries (all entries for root), ordered by view and age."""
 
         async def read(core: Core, after: tuple[int, int]) -> TrashPage:
-            return await query(core, self._options, ListTrash(*after), TrashPage)
+            request = ListTrash(*after, restorable=await core.speaks(OWNED_TRASH_FORMAT))
+            return await query(core, self._options, request, TrashPage)
 
         rows: tuple[TrashRow, ...] = ()
         shards = self._core.shards
@@ -202,7 +209,8 @@ class TrashCan(Part):
         except NokvError:
             await self._delete([id_of(copy)])
             raise
-        await self._delete([(op.view, op.trash)])
+        with suppress(NotPermitted):  # a token leaves an entry that another user has made
+            await self._delete([(op.view, op.trash)])
         return result
 
     async def _place(self, entry: Entry, path: AnyPath | None) -> tuple[At | None, bytes]:
@@ -249,10 +257,11 @@ class TrashCan(Part):
     async def empty(self, entries: Iterable[Entry] | None = None) -> int:
         """Delete entries permanently and return their number. None: all that `list` returns.
 
-        A client with a `root` deletes only entries that came from there.
+        A client with a `root` deletes only entries that came from there, and a token only those
+        that its user has removed.
         """
         if entries is None:
-            rows = await self.list()
+            rows = deletable(self._core.caller, await self.list())
             outside = set(map(id_of, await self._outside(rows)))
             ids = [one for one in map(id_of, rows) if one not in outside]
         else:

@@ -277,6 +277,9 @@ CLIENTS_FORMAT: Final = 33
 """From this format on, sessions name their clients, locks and events their users, and a client can
 be evicted."""
 
+OWNED_TRASH_FORMAT: Final = 34
+"""From this format on, a token may restore the entries of the trash that its user owns."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

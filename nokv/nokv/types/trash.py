@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from nokv.types.formats import since
+from nokv.types.formats import OWNED_TRASH_FORMAT, since
 from nokv.types.values import At, Lenient, Strict, text_of
 
 TRASH_KEEP_NS_DEFAULT = 7 * 86_400 * 1_000_000_000
@@ -95,6 +95,8 @@ class ListTrash(Strict, frozen=True, tag=42):
     after: int = 0
     """(view, id) of the previous page's last entry."""
     limit: int = 256
+    restorable: Annotated[bool, since(OWNED_TRASH_FORMAT)] = False
+    """Also list what a token may restore, but not empty. Older clients empty all that they list."""
 
 
 class TrashRow(Lenient, frozen=True):

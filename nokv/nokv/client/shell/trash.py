@@ -14,6 +14,7 @@ from nokv.client.fs import AsyncClient
 from nokv.client.paths import child
 from nokv.client.reserved import ABOVE
 from nokv.client.shell.globs import matching
+from nokv.client.trash import deletable
 from nokv.errors import IsADirectory, NokvError, NotFound, quoted
 from nokv.types.trash import Replaced, TrashRow
 from nokv.types.values import FileType
@@ -106,6 +107,8 @@ async def empty(
         found = {name: await find(fs, rows, name) for name in names}
         whole = {row.path for name, row in found.items() if older_than_ns and not is_id(name)}
         rows = tuple(row for row in rows if row in found.values() or row.path in whole)
+    else:
+        rows = deletable(fs.core.caller, rows)
     last_ns = time.time_ns() - older_than_ns
     removed = await fs.trash.empty(row for row in rows if row.trashed_wall_ns <= last_ns)
     paths = {name.rstrip("/") for name in names}

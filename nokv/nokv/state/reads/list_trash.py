@@ -8,6 +8,7 @@ from typing import Any
 from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.ops.names.move_to_trash import is_own
 from nokv.state.store.pinned import Source
+from nokv.state.tree.reachability import is_left_to_owner
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.tree.trash import Entry, due_trashes, entries_of, keep_ns, trashes_of, weight
 from nokv.types.limits import PAGE_MAX
@@ -32,7 +33,10 @@ def list_trash(source: Source, caller: Caller, request: ListTrash) -> TrashPage:
                 break
             examined += 1
             view, after = number, entry.trash
-            if is_own(source, caller, entry):
+            if is_own(source, caller, entry) or (
+                request.restorable
+                and is_left_to_owner(source, caller, number, entry.record, entry.inode)
+            ):
                 rows.append(_row(source, entry, kept_ns))
         if more:
             break

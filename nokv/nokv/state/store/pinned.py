@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol, cast
 from nokv.errors import VersionNotPinned
 from nokv.state.store.branches import PRESENT, VERSIONED, Levels, Row, get_at, scan_at
 from nokv.state.store.families import Family
-from nokv.state.store.records import Snapshot, View
+from nokv.state.store.records import Counters, Snapshot, View
 
 
 class Rows(Protocol):
@@ -68,6 +68,11 @@ class Shard(Levels, Source, Protocol):
 
     walks: dict[object, object]
     """Cached results of path walks, valid until a command may have changed them."""
+
+    @property
+    def counters(self) -> Counters:
+        """The shard's counters, with the state format in force."""
+        ...
 
     def pins(self, view: int) -> tuple[int, ...]:
         """Return the versions at which the view is pinned, including its moments, ascending."""

@@ -101,6 +101,11 @@ class Present:
         """The number of the shard."""
         return self._txn.counters.shard
 
+    @property
+    def counters(self) -> Counters:
+        """The shard's counters, with the state format in force."""
+        return self._txn.counters
+
     def branch(self, *, branched: bool) -> None:
         """Choose how to read. While no view has an origin, the store shows everything directly."""
         self.get = self._get if branched else self.own

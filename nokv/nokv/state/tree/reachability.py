@@ -6,9 +6,11 @@ from collections.abc import Iterable
 
 from nokv.errors import NameTooLong
 from nokv.state.context import above, ancestors_of, ended_at, load_inode, need_inode, root_of
-from nokv.state.store.pinned import Source
+from nokv.state.store.pinned import Source, shard_of
+from nokv.state.store.records import Inode, TrashEntry
 from nokv.state.tree.permissions import X, may
 from nokv.state.tree.token_cover import cover_of
+from nokv.types.formats import OWNED_TRASH_FORMAT
 from nokv.types.values import Caller
 
 
@@ -39,6 +41,19 @@ def may_reach(source: Source, caller: Caller, view: int, directory: int) -> bool
         holder = above(source, view)
         place = None if holder is None else holder[:2]
     return not view and cover is None
+
+
+def is_left_to_owner(
+    source: Source, caller: Caller, view: int, record: TrashEntry, inode: Inode
+) -> bool:
+    """Whether the caller owns an entry of a view's trash, and may search its old directory.
+
+    A token may then list, read and restore the entry, although another user has removed it.
+    """
+    shard = shard_of(source)
+    if shard.counters.format < OWNED_TRASH_FORMAT or caller.uid != inode.uid:
+        return False
+    return may_reach(shard, caller, view, record.directory)
 
 
 def is_below(source: Source, root: tuple[int, int], view: int, directory: int) -> bool:

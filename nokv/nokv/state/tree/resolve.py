@@ -58,6 +58,7 @@ from nokv.state.tree.moment_access import MomentSource, need_still
 from nokv.state.tree.parents import home
 from nokv.state.tree.path_cache import Trail
 from nokv.state.tree.permissions import X, as_owner, may
+from nokv.state.tree.reachability import is_left_to_owner
 from nokv.state.tree.shard_border import Border
 from nokv.state.tree.token_cover import Above, Cover, Place, cover_of, has_open_name
 from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
@@ -172,12 +173,13 @@ def _trashed(source: Source, caller: Caller, at: At) -> At:
         row = source.get(Family.XATTR, keys.xattr(at.view, trash, name))
         assert row is not None, f"entry {name!r} of the trash of view {at.view} came from nowhere"
         view, ino = enter(at.view, dentry)
-        remover, cover = decode_trash_entry(body_of(row)).uid, cover_of(source, caller)
+        entry, inode = decode_trash_entry(body_of(row)), need_inode(source, view, ino)
+        remover, cover = entry.uid, cover_of(source, caller)
         if cover is None:
-            is_own = caller.uid in (0, remover, need_inode(source, view, ino).uid)
+            is_own = caller.uid in (0, remover, inode.uid)
         else:
             is_own = caller.uid == remover and cover.reaches(caller, at.view)
-        if is_own:
+        if is_own or is_left_to_owner(source, caller, at.view, entry, inode):
             return At(view, ino, at.path[1:], at.follow, 0)
     message = f"the trash of view {at.view} has no entry '{printable(name)}' of uid {caller.uid}"
     raise Stale(message, hint="list the trash: nokv trash list")

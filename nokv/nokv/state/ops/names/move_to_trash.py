@@ -41,7 +41,7 @@ from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, touch_directory
 from nokv.state.tree.other_owners import need_removable
 from nokv.state.tree.permissions import X, may_create, need
-from nokv.state.tree.reachability import may_reach
+from nokv.state.tree.reachability import is_left_to_owner, may_reach
 from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.tree.trash import (
@@ -153,7 +153,7 @@ def restore(ctx: Context, op: RestoreTrash) -> Made | Published:
     if op.exchange:
         return _exchange(ctx, op)
     entry = need_entry(ctx.txn, op.view, op.trash)
-    _need_own(ctx, entry)
+    _need_restorable(ctx, entry)
     name = op.name or entry.record.name
     parent = _target(ctx, op, entry, lambda at: place(ctx, at, name))
     settle_before_move(ctx, entry.inode)
@@ -175,7 +175,7 @@ def _exchange(ctx: Context, op: RestoreTrash) -> Published:
     An existing directory keeps its identity and gets the contents of the entry.
     """
     entry = need_entry(ctx.txn, op.view, op.trash)
-    _need_own(ctx, entry)
+    _need_restorable(ctx, entry)
     name = op.name or entry.record.name
     at = At(entry.view, entry.record.directory) if op.parent is None else op.parent
     find = partial(resolve_parent, ctx.txn, ctx.caller, ctx.session_id)
@@ -255,6 +255,11 @@ def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], F
         raise CrossesView(message, entry.view, entry.trash, hint=hint)
     _need_reachable(ctx, parent)
     return parent
+
+
+def _need_restorable(ctx: Context, entry: Entry) -> None:
+    if not is_left_to_owner(ctx.txn, ctx.caller, entry.view, entry.record, entry.inode):
+        _need_own(ctx, entry)
 
 
 def _need_own(ctx: Context, entry: Entry) -> None:
