@@ -28,6 +28,14 @@ def _in_berlin():
         ("2027-01-04 16:00:00", "now|@1799078400|Mon Jan  4 17:00:00 CET 2027"),
         ("2027-01-02 23:00:00", "2027-01-03|yesterday|yesterday 12:00 am"),
         ("2026-07-01 10:00:00.250000", "2026-07-01 12:00:00.25|2026-07-01 12:00:00,25 CEST"),
+        ("2027-01-04 13:00:00", "2pm|2 PM|today at 2pm|2pm today|3 Hours ago|1pm UTC|8am EST"),
+        ("2027-01-04 15:00:00", "an hour ago|1H|30min 30min"),
+        (
+            "2027-01-03 11:00:00",
+            "yesterday noon|yesterday 12pm|Sun 2027-01-03 12:00 CET; 1 day ago",
+        ),
+        ("2027-01-03 11:00:00", "Sun Jan 3 06:00:00 2027 -0500|Sun, 3 Jan 2027 12:00:00 +0100"),
+        ("2027-01-03 11:00:00", "Sun 03 Jan 2027 12:00:00 PM CET|January 3, 2027 12:00"),
         ("2026-10-25 00:30:00", "2026-10-25 02:30"),  # the earlier of two
     ],
 )
@@ -38,7 +46,21 @@ def test_times(expected, texts):
 
 @pytest.mark.parametrize(
     "text",
-    ["", "10", "01/04/2027", "2027-02-30", "25:00", "14:05 XYZ", "14:05 ../x", "1.2.3h", "3M"],
+    [
+        *("", "10", "01/04/2027", "2027-02-30", "25:00", "14:05 XYZ", "14:05 ../x", "1.2.3h", "3M"),
+        *("@20", "@1405", "@20270104", "@0701041405", "14:05 localtime", "Mon 14:05", "today 14"),
+    ],
 )
 def test_other_text_is_refused(text):
     assert moment_ns(text, NOW_NS) is None
+
+
+@pytest.mark.parametrize("here", ["UTC0", "CET-1CEST,M3.5.0,M10.5.0/3", "CST6CDT", "CST-8"])
+def test_a_zone_means_the_same_on_each_machine_or_is_refused(monkeypatch, here):
+    monkeypatch.setenv("TZ", here)
+    time.tzset()
+    for zone, offset in {"CET": "+1", "cest": "+2", "EET": "+2", "CST": "-6"}.items():
+        expected = moment_ns(f"2026-07-04 14:05 {offset}", NOW_NS)
+        if (here, zone) == ("CST-8", "CST"):
+            expected = None
+        assert moment_ns(f"2026-07-04 14:05 {zone}", NOW_NS) == expected

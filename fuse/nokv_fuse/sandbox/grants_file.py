@@ -84,7 +84,10 @@ def _parse(key: str, value: object) -> Any:  # noqa: ANN401  each key has its ow
 
 def _parse_path(text: str) -> str:
     """Refuse a relative path, because its meaning would depend on the project."""
-    path = os.path.expanduser(re.sub(r"^\$(HOME|\{HOME\})/", "~/", text))  # noqa: PTH111 - never raises
+    short = re.sub(r"^\$(HOME|\{HOME\})/", "~/", text)
+    if re.search(r"\$[A-Za-z_{(]", short):
+        raise ValueError(f"only a leading $HOME is expanded, so write out the rest of {text!r}")
+    path = os.path.expanduser(short)  # noqa: PTH111 - never raises
     if not path.startswith("/") or "\0" in path:
         raise ValueError(f"expected a path that begins with / or ~/, got {text!r}")
     return path

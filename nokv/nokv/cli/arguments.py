@@ -97,13 +97,20 @@ def _addresses(text: str) -> str:
 
 
 def _seconds(text: str) -> float:
-    try:
-        number = float(text.removesuffix("s"))
-    except ValueError:
-        number = 0.0
-    if not 0 < number < inf:
+    number = _number_of_seconds(text)
+    if number is None or not 0 < number < inf:
         raise argparse.ArgumentTypeError(f"{text} is not a number of seconds above 0")
     return number
+
+
+def _number_of_seconds(text: str) -> float | None:
+    """Return the seconds of a number or a duration; None for other text."""
+    if (length_ns := units.duration_ns(text)) is not None:
+        return length_ns / 1e9
+    try:
+        return float(text.removesuffix("s"))
+    except ValueError:
+        return None
 
 
 class SnapshotName(argparse.Action):
@@ -153,12 +160,9 @@ def size_bytes(text: str) -> int:
 
 
 def seconds(text: str) -> float:
-    """Argument type: a number of seconds, at least 0."""
-    try:
-        number = float(text)
-    except ValueError:
-        number = -1.0
-    if not 0 <= number <= _CENTURY_S:
+    """Argument type: a number of seconds, at least 0, or a duration such as `5m`."""
+    number = _number_of_seconds(text)
+    if number is None or not 0 <= number <= _CENTURY_S:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds")
     return number
 

@@ -122,7 +122,7 @@ format = "LogFmt"
     assert (loaded.logging.level, loaded.logging.format) == ("warning", "logfmt")
     assert (loaded.disk.reserve_bytes, loaded.worker.grace_ms) == (2 << 30, 3_600_000)
     with pytest.raises(ConfigError, match=r'hello_ms.*or "30s"'):
-        load(path, {"rpc.hello_ms": "5 seconds"}, environ)
+        load(path, {"rpc.hello_ms": "5 moments"}, environ)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from nokv._guard import need_extra
 from nokv.cli.admin.restore_options import add_restore_options, choices_of
 from nokv.cli.admin.up_down import add_kms_key, new_store
-from nokv.cli.arguments import add_action
+from nokv.cli.arguments import add_action, size_bytes
 from nokv.errors import DataDirectoryError, UsageError
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def add_init(parser: argparse.ArgumentParser) -> None:
     add_kms_key(parser)
     parser.add_argument(
         "--inline-max",
-        type=int,
+        type=size_bytes,
         metavar="BYTES",
         help="store files up to this size in the metadata instead of the object store",
     )

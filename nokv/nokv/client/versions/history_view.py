@@ -17,8 +17,8 @@ from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.versions.moments import holding, list_moments
 from nokv.errors import InvalidArgument, NokvError, NotFound, VersionNotPinned, quoted
-from nokv.times import local_text, moment_ns, moment_text
-from nokv.types.moments import Moment
+from nokv.times import age_ns, local_text, moment_ns, moment_text
+from nokv.types.moments import HOUR_NS, Moment
 from nokv.types.reads import PRESENT
 from nokv.types.shards import shard_of
 from nokv.types.values import At
@@ -29,11 +29,15 @@ SKEW_NS: Final = 60 * 10**9
 STARTS_MAX: Final = 4096
 """Directories that a handle remembers."""
 
+OR_LATER: Final = " or later"
+"""Ends the fixed form of `@1d`. The history has at most a day, so that means its oldest state."""
+
 
 def time_ns(at: str) -> int:
     """Return the time of `@14:05` or `@20m`. Raises InvalidArgument."""
     now_ns = time.time_ns()
-    found = moment_ns(at[1:], now_ns) or moment_ns(at, now_ns)
+    text = at.removesuffix(OR_LATER)
+    found = moment_ns(text[1:], now_ns) or moment_ns(text, now_ns)
     if found is None or found < 0:
         hint = "write @14:05, '@yesterday 14:05', @2027-01-04T14:05Z, or @20m for 20 minutes ago"
         raise InvalidArgument(f"{at!r} is not a time", hint=hint)
@@ -51,7 +55,12 @@ def past_of(core: Core, options: Options, at: str) -> SnapshotView:
 
 def fixed(at: str) -> str:
     """Return a snapshot's name, or a time that means the same later and in other zones."""
-    return f"@{moment_text(time_ns(at))}" if is_time(at) else at
+    if not is_time(at):
+        return at
+    text = f"@{moment_text(time_ns(at))}"
+    if at.endswith(OR_LATER) or age_ns(at[1:]) == 24 * HOUR_NS:
+        return text + OR_LATER
+    return text
 
 
 class HistoryView(SnapshotView):
@@ -133,6 +142,8 @@ class HistoryView(SnapshotView):
                 "{} has no history", path, hint=why_empty(self._core, is_on=listed.is_on)
             )
         earlier = {one.version: one for one in rows if one.wall_ns < self._end_ns}
+        if not earlier and self.name.endswith(OR_LATER):
+            earlier = {rows[0].version: rows[0]}
         hint = f"list its times: nokv history {quoted(path)}"
         if not earlier:
             message = f"the history of {{}} reaches back only to @{local_text(rows[0].wall_ns)}"

@@ -254,7 +254,9 @@ def test_durations(length_s: float, text: str) -> None:
 
 def test_durations_are_read() -> None:
     assert duration_ns("7d") == 7 * 86_400 * 10**9
-    for bad in ("7", "36501d", "999999999w"):
+    assert duration_ns("90min") == duration_ns("1h30m") == duration_ns("1 Hour 30 minutes")
+    assert seconds("90min") == 5400
+    for bad in ("7", "3M", "1h30", "1 month", "36501d", "999999999w"):
         with pytest.raises(argparse.ArgumentTypeError):
             duration_ns(bad)
     assert seconds("0.5") == 0.5

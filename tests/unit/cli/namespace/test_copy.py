@@ -113,6 +113,9 @@ def test_quota(shell: Shell) -> None:
         ("2Mi", 2 << 20),
         ("10GiB", 10 << 30),
         ("10GB", 10**10),
+        ("2g", 2 << 30),
+        ("2gib", 2 << 30),
+        ("2kB", 2000),
     ],
 )
 def test_sizes(text: str, n_bytes: int) -> None:

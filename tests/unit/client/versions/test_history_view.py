@@ -150,6 +150,15 @@ async def test_a_confined_client_remains_in_its_directory():
 
 
 @in_loop
+async def test_a_day_ago_means_the_oldest_state():
+    async with recorded() as (running, fs, _):
+        await fs.unlink("/home/t/a")
+        running.internal(RecordMoment())
+        assert await fs.at(fs.at("@a day ago").name).read("/home/t/a") == b"one\n"
+        assert await fs.restore("/home/t", "@1d") == Restored(added=1)
+
+
+@in_loop
 async def test_refusals():
     async with recorded() as (_, fs, at):
         for call in (

@@ -51,6 +51,7 @@ def test_each_grant_is_read(encoding: str) -> None:
     [
         *('read = "/a"', '["/bin/a"]', "[a.b]", 'a.reed = "/a"', 'a.read = "b"', 'a.home = ["/a"]'),
         *('a.env = "A=hidden"', 'a.proxy = "socks5://a:hidden@b:1"', "a.publish = 65536", "[a"),
+        *('a.home = "~/agents/$USER/a"', 'a.read = "$HOME/${PROJECT}"'),
     ],
 )
 def test_a_mistake_names_the_file_and_no_secret(text: str) -> None:
