@@ -37,6 +37,9 @@ def test_a_removed_directory_is_found_and_restored(tab, root, cluster):
     then = tab.page.url
     root.publish(top, {"new": b"new"})
     tab.click("Restore missing files")
+    tab.audit("mixed")
+    assert root.listdir(top) == ["new"]
+    tab.click("Add them")
     assert root.listdir(top) == ["new", "one.tex", "plots"]
     tab.page.goto(then)
     tab.page.get_by_role("checkbox").check()
@@ -46,5 +49,10 @@ def test_a_removed_directory_is_found_and_restored(tab, root, cluster):
     root.write_bytes(f"{top}/one.tex", b"oops")
     tab.open("/files/history", path=f"{top}/one.tex")
     tab.click("Restore…", "Restore this file")
+    assert root.read(f"{top}/one.tex") == b"one"
+    root.unlink(f"{top}/one.tex")
+    tab.open("/files/times", path=top)
+    tab.audit("removals")
+    tab.click("Bring these back")
     assert root.read(f"{top}/one.tex") == b"one"
     assert tab.open("/files", path=top, at="@3d") == 404

@@ -56,7 +56,8 @@ def find_cluster(options: argparse.Namespace, *, with_members: bool = False) -> 
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the present
     mount, the cluster started by `nokv up`, for a command with --config the node of ./node.toml,
-    and this machine's node. The process then uses that node's certificate: see `use_certificate`.
+    this machine's node, and the mount of an absolute path.
+    The process then uses that node's certificate: see `use_certificate`.
     `with_members`: if that node is stopped, add the other members.
 
     Raises:
@@ -84,6 +85,9 @@ def find_cluster(options: argparse.Namespace, *, with_members: bool = False) -> 
     if named:
         _refuse_stopped(named)
         return named, getattr(options, "cluster_id", "")
+    if (mounted := getattr(options, "mounted_cluster", "")) and default_cluster.find() is None:
+        options.cluster = mounted
+        return mounted, ""
     local = default_cluster.find_running()
     return local.addresses, local.cluster_id
 

@@ -213,6 +213,40 @@ def mount_with(local: str) -> str:
     return "" if mount.subdir == mount.top else mount.top
 
 
+def entrance(local: str) -> tuple[str, str]:
+    """Return the beginning of an absolute local path that leads into a mount, and its addresses.
+
+    That is the mount point, or a link of this machine into it. The mount is not touched. Both are
+    empty for any other path.
+    """
+    if top := mount_with(local):
+        return top, _mount_of(Path(top)).addresses
+    here, rest, first_link = Path("/"), list(Path(local).parts[1:]), ""
+    for _ in range(SYMLINK_HOPS_MAX):
+        while rest and not _mount_of(here).top and not os.path.islink(here):  # noqa: PTH114 - never raises
+            here = here / rest.pop(0)
+        if (mount := _mount_of(here)).top:
+            return (first_link, mount.addresses) if first_link else ("", "")
+        if not os.path.islink(here):  # noqa: PTH114 - never raises
+            break
+        first_link = first_link or str(here)
+        target = Path(os.path.normpath(here.parent / here.readlink()))
+        here, rest = Path("/"), [*target.parts[1:], *rest]
+    return "", ""
+
+
+def await_entrance(options: argparse.Namespace, local: str) -> None:
+    """Wait until the mount at a local path answers. Raises DeadlineExceeded, as `await_mount`."""
+
+    def ask() -> None:
+        with suppress(OSError):  # the next call reports it
+            os.statvfs(local)
+
+    if not _within(options.timeout, ask):
+        message = f"the mount at {local} did not answer within {options.timeout:g} s"
+        raise DeadlineExceeded(message, hint="give the path in the namespace")
+
+
 def path_if_known(local: str) -> str:
     """Return the namespace path of a local path.
 

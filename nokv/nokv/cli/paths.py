@@ -25,6 +25,7 @@ from nokv.errors import NokvError, NotFound, ReadOnly, UsageError, quoted
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.client.reads import OnError, ReadHandle
+    from nokv.client.restoring.links import MayFollow
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,10 @@ class Role:
     """A link that only a mount can follow means the directory behind it."""
     warns: bool = True
     """An absolute path gets a note if it is that of a local mount."""
+    takes_local: bool = False
+    """It accepts an absolute path in a local mount, unless the namespace has the mount point."""
+    keeps_links: bool = False
+    """With `follows`: the mount's links remain, because they may be new. See `follow_links`."""
 
     def __call__(self, text: str) -> Operand:
         """Return the operand for a word of the command line."""
@@ -54,6 +59,8 @@ class Role:
 READ: Final = Role(changes=False, matches=True)
 CHANGE: Final = Role(changes=True, matches=True)
 CREATE: Final = Role(changes=True, matches=False)
+READ_PAST: Final = READ.but(follows=True, takes_local=True, keeps_links=True)
+RESTORE: Final = READ_PAST.but(changes=True)
 
 
 class Operand(str):  # noqa: SLOT000 - a str cannot have slots for its role
@@ -112,6 +119,7 @@ def locate(options: argparse.Namespace) -> None:
         ReadOnly: the command would change a path of a read-only mount.
     """
     live, past = cache(mount_paths.find), cache(mount_paths.find_as_written)
+    options.from_mounts = getattr(options, "from_mounts", set())
 
     def located(word: str) -> str:
         if not isinstance(word, Operand):
@@ -130,9 +138,22 @@ def _locate(options: argparse.Namespace, word: Operand, find: Callable[[str], Pl
         with suppress(OSError):  # the present mount publishes what programs have written
             mount_paths.await_mount(options)
             find(".")
+    if text.startswith("/") and role.takes_local and not getattr(options, "mounted_cluster", ""):
+        _, options.mounted_cluster = mount_paths.entrance(text)
     if text.startswith("/") or ("://" in text and not role.follows):  # such as a citation
         return text
     mount_paths.await_mount(options)
+    return _in_mount(options, text, role, find)
+
+
+def _in_mount(
+    options: argparse.Namespace, text: str, role: Role, find: Callable[[str], Place | None]
+) -> str:
+    """Return the path in the namespace for a local one."""
+    if role.keeps_links:
+        with suppress(UsageError):  # for `..` after a link; `find` repeats any other error
+            if written := mount_paths.find_as_written(text):
+                find = {text: written}.get
     place, last = (find(text), "") if role.follows else _split(text, role, find)
     if place is None:
         if mount_paths.present_cluster():
@@ -146,6 +167,7 @@ def _locate(options: argparse.Namespace, word: Operand, find: Callable[[str], Pl
         raise UsageError(f"{text} is in another cluster", hint="name paths of one cluster")
     options.cluster_id = place.cluster_id
     options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or place.cluster
+    options.from_mounts.add(place.path)
     if last == "." and not Path(text).is_dir():  # a link of this machine to a file
         if role.changes:
             hint = f"give the path in the namespace: {quoted(place.path)}"
@@ -187,7 +209,7 @@ async def expand(
     from nokv.client.shell import globs
 
     shown: ReadHandle = fs
-    top, times = "", set[int]()
+    top, times, is_local = "", set[int](), dict[str, bool]()
     if at := getattr(options, "at", None):
         shown = snapshot = fs.at(at)
         options.at = snapshot.name
@@ -198,6 +220,8 @@ async def expand(
         found: list[str] = []
         for word in values:
             path, role = str(word), word.role if isinstance(word, Operand) else CREATE
+            if role.takes_local and path not in options.from_mounts:
+                path = await _if_local(fs, options, path, role, is_local)
             if top and not role.changes and path.startswith("/"):
                 path = await globs.enter(fs, path, top)
             if role.warns and not found:
@@ -216,6 +240,59 @@ async def expand(
         setattr(options, name, found if is_list else found[0])
     for wall_ns in sorted(times):
         note_time(wall_ns)
+
+
+async def _if_local(
+    fs: AsyncClient, options: argparse.Namespace, path: str, role: Role, is_local: dict[str, bool]
+) -> str:
+    """Translate an absolute path that can only be local. `is_local` remembers each mount point."""
+    entrance, addresses = mount_paths.entrance(path) if path.startswith("/") else ("", "")
+    if entrance and entrance not in is_local:
+        is_local[entrance] = not await _is_or_was(fs, entrance)
+        if is_local[entrance]:
+            mount_paths.await_entrance(options, entrance)
+    if not is_local.get(entrance):
+        return path
+    place = mount_paths.find(entrance + "/") if os.path.isdir(entrance) else None  # noqa: ASYNC240, PTH112
+    own = (await fs.core.router.find_leader(options.timeout)).hello.cluster
+    if place is not None and place.cluster_id != own:
+        hint = f"add --cluster {quoted(addresses)}"
+        raise UsageError(f"{path} is in a mount of another cluster", hint=hint)
+    return _in_mount(options, path, role, mount_paths.find)
+
+
+async def _is_or_was(fs: AsyncClient, path: str) -> bool:
+    """Return whether the caller finds a path in the namespace or in its history."""
+    from nokv.client.paths import at
+    from nokv.client.trees.walk import look_up
+    from nokv.client.versions.moments import list_moments
+
+    with suppress(PermissionError):
+        if await look_up(fs, path, follow=False):
+            return True
+        states = await list_moments(fs.core, fs.core.options, at(path, follow=False))
+        return any(one.attr for one in states.rows)
+    return False
+
+
+async def follow_links(
+    fs: AsyncClient, options: argparse.Namespace, path: str, may_follow: MayFollow
+) -> tuple[str, bool]:
+    """Return what `links.follow` does. In a mount, an absolute target is a local path."""
+    from nokv.client.restoring import links
+
+    def translate(target: str) -> str:
+        if path not in options.from_mounts:
+            return target
+        place = mount_paths.find_as_written(target)
+        if place is None or place.cluster_id != options.cluster_id:
+            hint = "give the absolute path in the namespace"
+            raise UsageError(f"{path} leads out of the mount", hint=hint)
+        return place.path
+
+    if not path.startswith("/"):  # the command reports it
+        return path, False
+    return await links.follow(fs, path, may_follow, translate)
 
 
 def note_time(wall_ns: int) -> None:

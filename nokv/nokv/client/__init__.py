@@ -16,6 +16,8 @@ from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
 from nokv.client.readonly import PinnedView, SnapshotView
+from nokv.client.restoring.listing import Listed
+from nokv.client.restoring.losses import Losses, Removal, Restore
 from nokv.client.restoring.recent_writes import RecentWrites
 from nokv.client.restoring.results import Restored
 from nokv.client.space.report import Retainer, Space
@@ -52,14 +54,18 @@ __all__ = [
     "GitRepository",
     "Held",
     "Lineage",
+    "Listed",
     "Log",
     "LogEntry",
+    "Losses",
     "MergeResult",
     "Outcome",
     "PathState",
     "PinnedView",
     "Published",
     "RecentWrites",
+    "Removal",
+    "Restore",
     "Restored",
     "Retainer",
     "SnapshotView",

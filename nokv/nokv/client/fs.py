@@ -15,10 +15,10 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self, TypeVar, cast
 
 from nokv.client import arguments
-from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
+from nokv.client.arguments import Device, Encoding, Globs, Places, Time, checked_methods
 from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, is_time, needs_snapshot, on_its_shard
@@ -67,6 +67,8 @@ from nokv.client.paths import (
 )
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.reads import ReadHandle
+from nokv.client.restoring.listing import OnChange, OnMixed
+from nokv.client.restoring.losses import Losses, losses
 from nokv.client.restoring.recent_writes import OnRecent, report_recent
 from nokv.client.restoring.results import Restored
 from nokv.client.shard_placement import ShardSet
@@ -1377,39 +1379,59 @@ class AsyncClient(ReadHandle):
 
     async def restore(
         self,
-        path: AnyPath,
+        path: Places,
         at: str,
         *,
         only_missing: bool = False,
+        dry_run: bool = False,
+        on_change: OnChange | None = None,
+        on_mixed: OnMixed | None = None,
         on_recent: OnRecent | None = None,
         on_outcome: OnOutcome | None = None,
     ) -> Restored:
-        """Bring a file or directory back to an earlier state, like `nokv rollback --copy`.
+        """Bring files or directories back to an earlier state, like `nokv rollback --copy`.
 
         It changes only the names that differ, each one atomically, and copies no data. Replaced and
         removed names go to the trash. After an interruption, call it again.
 
         Args:
-            path: the file or directory, which may have been removed; not the root.
-            at: a snapshot that contains it, or a time of the history such as `@14:05`.
-            only_missing: add the missing names, and leave all others as they are.
+            path: a file or directory, or a list of them. They may have been removed. A link means
+                the link itself. The root is refused.
+            at: a snapshot that contains them, or a time of the history such as `@14:05`.
+            only_missing: add the missing names, and leave all others as they are. It skips names in
+                a git repository that has changed, and the journals of a database that has changed,
+                unless `path` names them or the repository.
+            dry_run: change nothing, and report what would change.
+            on_change: called with a kind and a path for each name. The kind is a field of
+                `Restored`, or `skipped`.
+            on_mixed: called before any change, if `only_missing` adds names to a tree that has
+                changed otherwise. It gets them as `Listed`, and may raise to stop the restore.
             on_recent: called with the `RecentWrites` that will go to the trash, if there are any.
             on_outcome: called for each name that was changed or has failed. A name that the caller
                 may not read in the past fails, and remains. Without `on_outcome`, the first
                 failure is raised at the end.
 
         Raises:
-            NotFound: the path did not exist then; nothing was changed.
+            NotFound: a path did not exist then; nothing was changed.
+            NotADirectory: a path leads through a link that has replaced a name since.
             QuotaExceeded: the result would not fit; nothing was changed.
             VersionNotPinned: the history does not reach that time; nothing was changed.
         """
-        from nokv.client.restoring.restore import restore
+        from nokv.client.restoring.restore import Listeners, restore
 
-        target, past = decode_name(plain_path(path)), self.at(at)
+        paths = path if isinstance(path, list | tuple) else [cast("AnyPath", path)]
+        targets, past = [decode_name(plain_path(one)) for one in paths], self.at(at)
         with reporting(on_outcome) as report:
+            listeners = Listeners(report, on_change or (lambda *_: None), on_mixed, on_recent)
             async with past.held():
                 return await restore(
-                    self, self._options, target, past, report, on_recent, only_missing=only_missing
+                    self,
+                    self._options,
+                    targets,
+                    past,
+                    listeners,
+                    only_missing=only_missing,
+                    dry_run=dry_run,
                 )
 
     # ------------------------------------------------------------ the past
@@ -1470,6 +1492,13 @@ class AsyncClient(ReadHandle):
         Times at which the caller could not reach it are left out. Pass `PathState.at` to `restore`.
         """
         return await timeline(self._core, self._options, path)
+
+    async def losses(self, path: AnyPath) -> Losses:
+        """Return the recent removals at or below a path, and how to undo the caller's last one.
+
+        It reads the change feed for some seconds at most, beginning with the newest events.
+        """
+        return await losses(self._core, self._options, decode_name(plain_path(path)))
 
     async def log(self, path: AnyPath) -> Log:
         """Return the snapshots, rollbacks, accepts, merges, clones and publishes of a directory.

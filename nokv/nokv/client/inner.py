@@ -76,9 +76,10 @@ from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
 from nokv.client.versions.checkouts.scan import check_checkout, has_changed_since
 from nokv.client.versions.git.layout import is_setting_of_tree
+from nokv.client.restoring.listing import Listing
+from nokv.client.versions.timeline import replaced_by_link
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
-from nokv.client.versions.remover import remover
 from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
 

@@ -828,6 +828,7 @@ class Client(SyncReadHandle[AsyncClient]):
     diff = _sync_iterator(AsyncClient.diff)
     history = _sync(AsyncClient.history)
     timeline = _sync(AsyncClient.timeline)
+    losses = _sync(AsyncClient.losses)
     log = _sync(AsyncClient.log)
     lineage = _sync(AsyncClient.lineage)
     revert = _sync(AsyncClient.revert)

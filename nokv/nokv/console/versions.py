@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from starlette.responses import Response
 
 from nokv.agent.citations import Citation
-from nokv.client import AsyncClient, Difference, LogEntry, Outcome, RecentWrites
-from nokv.client.inner import remover
+from nokv.client import AsyncClient, Difference, Listed, LogEntry, Outcome, RecentWrites, Restore
+from nokv.client.inner import Listing, replaced_by_link
 from nokv.console.cards import Cards, Side, digest
 from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
@@ -22,6 +23,8 @@ PAGE: Final = 100
 async def history(visit: Visit) -> Response:
     """Show the log of a directory, or the generations and the lineage of a file."""
     fs, path = visit.fs, visit.path
+    if await replaced_by_link(fs.core, fs.core.options, path):
+        return await times(visit)
     if await fs.is_dir(path):
         log = await fs.log(path)
         part, pages = visit.part(len(log.entries), PAGE)
@@ -37,27 +40,57 @@ async def history(visit: Visit) -> Response:
 async def times(visit: Visit) -> Response:
     """List the size of a path at each time of its history."""
     timeline = await visit.fs.timeline(visit.path)
-    who = await remover(visit.fs.core, visit.path, timeline)
-    return visit.page("times", timeline=timeline, remover=who)
+    losses = await visit.fs.losses(visit.path)
+    return visit.page("times", timeline=timeline, losses=losses, lost=digest(losses.restores))
+
+
+class _UnconfirmedError(Exception):
+    """Stops a restore before its first change, to ask the visitor."""
 
 
 async def restore_path(visit: Visit) -> Response:
-    """Restore a path from a time or a snapshot, and show what has changed or failed."""
-    failures, recent = list[Outcome](), list[RecentWrites]()
+    """Restore a path from a time or a snapshot, and show what has changed or failed.
+
+    With `lost`, undo that removal below the path instead.
+    """
+    failures, recent, mixed = list[Outcome](), list[RecentWrites](), list[Listed]()
+    changed, skipped, counts = Listing(), Listing(), Counter[str]()
 
     def note(outcome: Outcome) -> None:
         if outcome.error is not None and len(failures) < PAGE:
             failures.append(outcome)
 
-    async with replacing(visit.fs, visit.path, visit.get("at")):
-        result = await visit.fs.restore(
-            visit.path,
-            visit.get("at"),
-            only_missing=not visit.get("all"),
-            on_recent=recent.append,
-            on_outcome=note,
-        )
-    return visit.page("restored", result=result, failures=failures, recent=recent)
+    def check(names: tuple[Listed, ...]) -> None:
+        if not visit.get("lost") and visit.get("expect") != digest(names):
+            mixed.extend(names)
+            raise _UnconfirmedError
+
+    if visit.get("lost"):
+        restores = (await visit.fs.losses(visit.path)).restores
+        if visit.get("lost") != digest(restores):
+            return go(url("/files/times", path=visit.path, done="changed"))
+    else:
+        restores = (Restore((visit.path,), visit.fs.at(visit.get("at")).name),)
+    for paths, at in restores:
+        try:
+            async with replacing(visit.fs, visit.path, at):
+                done = await visit.fs.restore(
+                    paths,
+                    at,
+                    only_missing=not visit.get("all"),
+                    on_change=lambda kind, path: (skipped if kind == "skipped" else changed)(
+                        kind, path
+                    ),
+                    on_mixed=check,
+                    on_recent=recent.append,
+                    on_outcome=note,
+                )
+        except _UnconfirmedError:
+            again = visit.but(at=at, expect=digest(tuple(mixed)))
+            return visit.page("mixed", names=mixed, skipped=skipped.lines(), again=again)
+        counts.update(done._asdict())
+    values = {"changed": changed.lines(), "skipped": skipped.lines(), "recent": recent}
+    return visit.page("restored", result=counts, failures=failures, **values)
 
 
 async def merge_in_log(fs: AsyncClient, path: str, number: int) -> tuple[LogEntry, Side, Side]:

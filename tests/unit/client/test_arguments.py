@@ -120,7 +120,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
         for name in (
             *("stat", "lstat", "exists", "is_dir", "is_file", "is_symlink", "access", "listxattr"),
             *("locate", "read", "read_bytes", "read_text", "open", "history", "lock", "pinned"),
-            "timeline",
+            *("timeline", "losses"),
             *("imported_from", "is_incomplete"),
             *("chmod", "utime", "truncate", "set_flags", "setxattr", "removexattr"),
             *("getxattr", "append", "patch", "write_bytes", "put", "revert"),

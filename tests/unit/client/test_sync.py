@@ -147,6 +147,7 @@ def test_the_same_names() -> None:
         "log",
         "lineage",
         "timeline",
+        "losses",
         "tokens",
         "sources",
     }

@@ -7,13 +7,14 @@ import posixpath
 import re
 import sys
 from contextlib import suppress
+from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, set_command
 from nokv.cli.connection import warn_of_placed, with_client
-from nokv.cli.paths import READ, note_time
+from nokv.cli.paths import READ_PAST, Operand, follow_links, note_time
 from nokv.errors import CrossesShard, InvalidArgument, NokvError, UsageError
 from nokv.types.diffs import Changed, Seen
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from nokv.client.inner import Tree
     from nokv.client.versions.diff import Difference
     from nokv.client.versions.private_copies import Run
+
+_SIDE: Final = READ_PAST.but(matches=False)
 
 
 def add_diff(parser: argparse.ArgumentParser) -> None:
@@ -62,7 +65,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
 def _side(text: str) -> str:
     """Argument type: the name of a snapshot, or a path, which has a `/` or begins with `.`."""
     is_path = ("/" in text or text.startswith(".")) and not text.startswith("@")
-    return READ.but(matches=False, follows=True, warns=False)(text) if is_path else text
+    return _SIDE.but(warns=False, keeps_links=False)(text) if is_path else text
 
 
 def _run_diff(options: argparse.Namespace) -> int:
@@ -73,19 +76,34 @@ def _run_diff(options: argparse.Namespace) -> int:
         raise UsageError("--patch cannot be combined with --json, --stat or --shallow")
     options.path = "/".join(name for name in options.path.split("/") if name not in {"", "."})
     if options.left.startswith("@") and not (options.right or "").startswith("@"):
-        options.right = READ.but(matches=False, follows=True)(options.right or ".")
+        options.right = _SIDE(options.right or ".")
+    elif (options.right or "").startswith("@") and isinstance(options.left, Operand):
+        options.left = _SIDE.but(warns=False)(options.left)
     return with_client(_diff, only_reads=True)(options)
 
 
+async def _prepare_time(
+    fs: AsyncClient, options: argparse.Namespace, time_side: str, path_side: str
+) -> None:
+    """Fix the time of one side, and let the other side be a directory."""
+    from nokv.client.restoring.links import is_link, is_unchanged
+
+    at = fs.at(getattr(options, time_side)).name
+    may_follow = partial(is_unchanged, fs, fs.at(at))
+    path, _ = await follow_links(fs, options, getattr(options, path_side), may_follow)
+    note_time(await fs.at(at).taken_ns(path))
+    while not await fs.is_dir(path) or await is_link(fs, path):  # also a removed path
+        path, name = posixpath.split(path)
+        options.path = f"{name}/{options.path}".rstrip("/")
+    setattr(options, time_side, at)
+    setattr(options, path_side, path)
+
+
 async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
-    for side, other in (("left", options.right), ("right", options.left)):
-        if (at := getattr(options, side) or "").startswith("@") and other.startswith("/"):
-            setattr(options, side, (past := fs.at(at)).name)
-            note_time(await past.taken_ns(other))
-    if options.left.startswith("@") and options.right.startswith("/"):
-        while not await fs.is_dir(options.right):  # a file, or a removed path
-            options.right, name = posixpath.split(options.right.rstrip("/"))
-            options.path = f"{name}/{options.path}".rstrip("/")
+    for time_side, path_side in (("left", "right"), ("right", "left")):
+        at, path = getattr(options, time_side) or "", getattr(options, path_side) or ""
+        if at.startswith("@") and path.startswith("/"):
+            await _prepare_time(fs, options, time_side, path_side)
     for_part = await _hint_for_part(fs, options)
     if for_part and await fs.is_dir(options.right):
         text = f"this compares all of snapshot {options.left} with its part {options.right}"

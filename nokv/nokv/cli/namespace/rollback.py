@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from nokv.cli import mount_paths, output
 from nokv.cli.arguments import add_flag, duration_ns, set_command
 from nokv.cli.connection import explaining_links, with_client
-from nokv.cli.namespace.outcomes import Failures
-from nokv.cli.paths import CHANGE, add_path
+from nokv.cli.namespace.restore import refuse_root, run_restore, warn_of_writes
+from nokv.cli.paths import RESTORE, add_path
 from nokv.errors import (
     InvalidArgument,
     NokvError,
     NotADirectory,
     NotFound,
-    SnapshotGone,
     UsageError,
-    quoted,
 )
 
 if TYPE_CHECKING:
@@ -35,12 +32,8 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
         " Directories below it get the quotas that they had"
         " when the snapshot was made; to change them, use `nokv quota set`."
     )
-    add_path(
-        parser,
-        "path",
-        CHANGE.but(follows=True),
-        "the directory to restore; with --copy also a file",
-    )
+    text = "the directory to restore; with --copy any number of files and directories"
+    add_path(parser, "paths", RESTORE.but(keeps_links=False), text, "+")
     parser.add_argument(
         "snapshot",
         metavar="SNAPSHOT",
@@ -57,6 +50,11 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
     add_flag(parser, "--missing", "like --copy, but only add what is missing")
+    add_flag(parser, "--dry-run", "with --copy or --missing: only print what would change")
+    add_flag(
+        parser, "--yes",
+        "do not ask on a terminal before --missing adds to a tree that has changed otherwise",
+    )  # fmt: skip
     set_command(parser, _run_rollback)
 
 
@@ -65,12 +63,19 @@ def _run_rollback(options: argparse.Namespace) -> int:
     if "/" in options.snapshot and not is_time:
         message = f"{options.snapshot} is a path, not the name of a snapshot"
         raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
-    options.copy |= options.missing
-    if is_time and not options.copy:
-        again = output.command(options, "rollback", "--copy", options.path, options.snapshot)
-        raise UsageError("a rollback to a time needs --copy or --missing", hint=again)
-    if options.copy:  # a pattern would match the present names, and miss the removed ones
-        options.path = CHANGE.but(follows=True, matches=False)(options.path)
+    if options.copy or options.missing:
+        return run_restore(options)
+    for is_refused, what in (
+        (is_time, "to a time"),
+        (len(options.paths) > 1, "of several paths"),
+        (options.dry_run, "with --dry-run"),
+    ):
+        if is_refused:
+            flags = ("--copy", "--dry-run") if options.dry_run else ("--copy",)
+            paths = [f"./{one}" if one.startswith("-") else one for one in options.paths]
+            again = output.command(options, "rollback", *flags, *paths, options.snapshot)
+            raise UsageError(f"a rollback {what} needs --copy or --missing", hint=again)
+    options.path = options.paths.pop()
     return with_client(explaining_links(_rollback))(options)
 
 
@@ -80,11 +85,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.watchers import replacing
 
     keep_s = options.ttl / 1e9
-    if not options.path.strip("/"):
-        copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
-        raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
-    if options.copy:
-        return await _restore(fs, options)
+    refuse_root(options, options.path)
     recent: list[RecentWrites] = []
     before = await look_up(fs, options.path)
     is_ordinary = before is not None and await view_at(fs.core, fs.core.options, before) is None
@@ -102,7 +103,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise
     after = await look_up(fs, options.path)
     for writes in recent:
-        _warn(
+        warn_of_writes(
             writes, f"programs that have them open now fail; their contents are in snapshot {undo}"
         )
     if is_ordinary:
@@ -125,58 +126,13 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.times import moment_ns
-    from nokv.watchers import replacing
-
-    past = fs.at(options.snapshot)
-    try:
-        wall_ns = await past.taken_ns(options.path)
-    except SnapshotGone as error:
-        if moment_ns(options.snapshot, time.time_ns()):
-            error.hint = f"a time begins with @: {quoted('@' + options.snapshot)}"
-        raise
-    with output.status():
-        async with replacing(fs, options.path, past.name):
-            done = await fs.restore(
-                options.path,
-                past.name,
-                only_missing=options.missing,
-                on_recent=lambda writes: _warn(
-                    writes, "they go to the trash; restart their programs"
-                ),
-                on_outcome=(failures := Failures()),
-            )
-    code = failures.finish()
-    if options.json:
-        fields = {"snapshot": options.snapshot, "wall_ns": wall_ns} | done._asdict()
-        output.line(output.named("path", options.path) | fields)
-        return code
-    counts = ", ".join(f"{n:,} {kind}" for kind, n in done._asdict().items() if n)
-    source = output.moment(wall_ns) if past.name.startswith("@") else f"snapshot {past.name}"
-    state = f"{'partly ' if code else ''}restored from {source}"
-    print(f"{output.shown(options.path)} is {state}: {counts or 'nothing was changed'}")
-    if done.replaced or done.removed:
-        listing = output.command(options, "trash", "list", options.path)
-        print(f"replaced and removed files are in the trash: {listing}")
-    return code
-
-
-def _warn(writes: RecentWrites, hint: str) -> None:
-    names = ", ".join(map(output.shown, writes.paths)) + ", ..." * (
-        writes.files > len(writes.paths)
-    )
-    files = output.plural(writes.files, "file was", "files were")
-    output.warn(f"{files} written in the last minutes: {names}", hint)
-
-
 def _rights(attr: Attr) -> str:
     return f"mode {attr.mode & 0o7777:o} of {attr.uid}:{attr.gid}"
 
 
 async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
     """Return how to restore what a rollback refuses: a part of the snapshot, or a removed path."""
-    from nokv.client.restoring.restore import path_in
+    from nokv.client.restoring.links import path_in
 
     path, snapshot, past = options.path.rstrip("/"), options.snapshot, fs.at(options.snapshot)
     shown = await past.info()

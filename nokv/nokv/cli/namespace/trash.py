@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
 from nokv.cli.connection import warning_if_partial, with_client
 from nokv.cli.error_output import each
-from nokv.cli.paths import CREATE, READ, add_path
+from nokv.cli.paths import CREATE, READ, Role, add_path
 from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.types.trash import Replaced, TrashRow
     from nokv.types.values import Attr
+
+_RESTORED: Final = CREATE.but(takes_local=True)
 
 
 def add_trash(parser: argparse.ArgumentParser) -> None:
@@ -34,10 +37,12 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     restore = add_action(actions, "restore", "restore entries of the trash")
     restore.epilog = "Without --to, an entry returns to its directory, even if that was renamed."
     restore.add_argument(
-        "entries", nargs="+", type=_entry, metavar="ENTRY",
+        "entries", nargs="+", type=partial(_entry, role=_RESTORED), metavar="ENTRY",
         help="an id, or an original path or a pattern of such: restores the newest entry of each",
     )  # fmt: skip
-    restore.add_argument("--to", type=CREATE, metavar="PATH", help="restore one entry to this path")
+    restore.add_argument(
+        "--to", type=_RESTORED, metavar="PATH", help="restore one entry to this path"
+    )
     add_flag(
         restore, "--exchange",
         "move what is there now to the trash; a directory keeps quota, mode and snapshots",
@@ -61,11 +66,11 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     set_command(keep, with_client(_keep))
 
 
-def _entry(text: str) -> str:
+def _entry(text: str, role: Role = CREATE) -> str:
     """Argument type: the id of an entry, or its original path."""
     from nokv.client.shell.trash import is_id
 
-    return text if is_id(text) else CREATE(text)
+    return text if is_id(text) else role(text)
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:

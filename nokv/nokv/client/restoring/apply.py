@@ -22,6 +22,7 @@ from nokv.client.paths import basename, child, encode_name
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.restoring.equality import for_group, xattrs_of
+from nokv.client.restoring.listing import Kind, OnChange
 from nokv.client.restoring.plan import Id, Plan, Step, id_of, is_directory
 from nokv.client.trees.attributes import attribute_ops
 from nokv.client.trees.copy_tree import BATCH_BYTES
@@ -62,10 +63,16 @@ class Restorer:
     """Changes the present tree. It names directories by inode, so it follows no new link."""
 
     def __init__(
-        self, fs: Writer, options: Options, past: SnapshotView, plan: Plan, report: Report
+        self,
+        fs: Writer,
+        options: Options,
+        past: SnapshotView,
+        plan: Plan,
+        report: Report,
+        on_change: OnChange,
     ) -> None:
         self._fs, self._options, self._past = fs, options, past
-        self._plan, self._report = plan, report
+        self._plan, self._report, self._on_change = plan, report, on_change
         self._caller = options.caller or fs.core.caller
         self._postponed: list[Step] | None = []
         """Steps that a quota has refused, for which later steps may make room."""
@@ -129,8 +136,9 @@ class Restorer:
             raise error
         self._report.add(step.item, "failed", error, step.target)
 
-    def _done(self, step: Step, kind: str) -> None:
+    def _done(self, step: Step, kind: Kind) -> None:
         self.counts[kind] += 1
+        self._on_change(kind, step.target)
         report_count("restoring files", self.counts.total())
         self._report.add(step.item, "done")
 
@@ -160,9 +168,7 @@ class Restorer:
             if step.was is not None:
                 # A staged copy may add results before the last ones.
                 self._remember(step, id_of(expect(done.values[end - len(ops) - 1], Made).attr))
-            self._done(
-                step, "replaced" if step.was and step.now else "added" if step.was else "removed"
-            )
+            self._done(step, step.kind)
 
     def _remember(self, step: Step, made: Id) -> None:
         if is_directory(step.was):

@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import stat
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import PurePosixPath
 from typing import Final, Literal, NamedTuple
 
@@ -24,7 +25,9 @@ from nokv.client.files.same_bytes import has_same_bytes
 from nokv.client.paths import at, child, decode_name
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import PAGE, ReadHandle
+from nokv.client.restoring import newer_work
 from nokv.client.restoring.equality import has_same_rights, xattrs_of
+from nokv.client.restoring.listing import Kind, Listed, Listing, OnChange
 from nokv.client.scratch import Spool
 from nokv.client.trees.outcomes import UNDECIDED, Item, Report
 from nokv.client.versions.diff import merge_listings
@@ -73,6 +76,13 @@ class Step(NamedTuple):
         attr = self.was or self.now
         assert attr is not None
         return Item(self.source, self.target, attr)
+
+    @property
+    def kind(self) -> Kind:
+        """What happens to the name if it gets its earlier inode."""
+        if self.was is None:
+            return "removed"
+        return "added" if self.now is None else "replaced"
 
     @property
     def parent(self) -> str:
@@ -133,20 +143,71 @@ class Plan:
         """The growth below each directory."""
         self._views: dict[str, int | str] = {}
         """The view of each directory; in a workspace that is yet to be made, its path."""
+        self._changed: set[str] = set()
+        """With `only_missing`: the directories with new or changed files below them."""
+        self._repositories: set[str] = set()
+        """Those of git that exist."""
         self._count = 0
 
     def link_key(self, step: Step) -> LinkKey:
         """Return what the names share that get one inode. No hard link leaves its view."""
         return *id_of(step.item.attr), self._views.get(step.parent, "")
 
-    async def compare(self, top: Step) -> None:
-        """Plan a name and everything below it. Raise the errors of the name itself."""
+    def replacements(self) -> Iterator[Step]:
+        """Yield the steps that add, replace or remove a name."""
+        removals = (one for one in self.removals if id_of(one.item.attr) not in self.closed)
+        return chain(removals, self.shrinking, self.directories, self.files, self.links)
+
+    def add_place(self, directory: str, attr: Attr) -> None:
+        """Take note of a directory that exists."""
+        self.places[directory], self._views[directory] = id_of(attr), attr.view
+
+    async def compare(self, tops: Sequence[Step]) -> None:
+        """Plan some names and everything below them. Raise the errors of these names themselves."""
         waiting = _steps()
-        await (self._directory(top, waiting) if is_directory(top.was) else self._name(top))
+        for top in tops:
+            await (self._directory(top, waiting) if is_directory(top.was) else self._name(top))
         while waiting:
             with self._reporting(step := waiting.pop()):
                 await self._directory(step, waiting)
         await self._join_links()
+
+    async def spare_newer_work(self, named: Collection[str], on_change: OnChange) -> None:
+        """Drop the additions that would damage a repository or a database, except named ones."""
+        needed = {above for path in named for above in (path, *_parents(path))}
+
+        async def harmless(steps: Spool[Step]) -> Spool[Step]:
+            kept = _steps()
+            for step in steps:
+                if step.target in needed or not await self._is_harmful(step, named):
+                    kept.append(step)
+                else:
+                    self._count_growth(step.target, -1, -_size(step.was))
+                    on_change("skipped", step.target)
+            return kept
+
+        self.directories = await harmless(self.directories)
+        self.files, self.links = await harmless(self.files), await harmless(self.links)
+
+    async def _is_harmful(self, step: Step, named: Collection[str]) -> bool:
+        if self._repositories:
+            for above in _parents(step.target):
+                if above in named:
+                    break
+                is_unsafe = above in self._changed or newer_work.is_lock(step.target)
+                if is_unsafe and above in self._repositories:
+                    return True
+        if step.parent not in self.places or is_directory(step.was):
+            return False
+        return await newer_work.is_stale_journal(self._past, step.source, self._live, step.target)
+
+    def mixed(self, tops: Sequence[Step]) -> tuple[Listed, ...]:
+        """Return the names that `only_missing` adds to the trees that have changed otherwise."""
+        listing, changed = Listing(), {top.target for top in tops} & self._changed
+        for step in self.replacements() if changed else ():
+            if not changed.isdisjoint(_parents(step.target)):
+                listing("added", step.target)
+        return listing.lines()
 
     async def check_quotas(self) -> None:
         """Raise QuotaExceeded if the result would not fit."""
@@ -191,12 +252,13 @@ class Plan:
         await self._past.read_page(child(source, "."), limit=1)  # raises if it is closed
         is_kept = await self._is_kept(step)
         if now is not None and is_kept:
-            self.places[target], self._views[target] = id_of(now), now.view
+            self.add_place(target, now)
             if not self._only_missing:
                 self.visited.append(step)
                 if not await self._has_same_attributes(step, was, now):
                     self.adjustments.append(step)
         elif now is not None and self._only_missing:
+            self._changed.update(_parents(target))
             raise NotADirectory("{} is no longer a directory", target, hint="move it away first")
         else:
             await self.add_directory(step)
@@ -206,15 +268,20 @@ class Plan:
                 await self._name(one)
 
         page: list[Step] = []
+        git_names: set[str] = set()
         sides = _listing(self._past, source), _listing(self._live, target if is_kept else None)
         async for raw, old, new in merge_listings(*sides):
             name, is_workspace = decode_name(raw), old is not None and old.view != was.view
             below = Step(child(source, name), child(target, name), old, new, is_workspace)
+            if name in newer_work.REPOSITORY_NAMES:
+                git_names.add(name)
             (waiting if is_directory(old) else page).append(below)
             if len(page) == PAGE:
                 await in_parallel(page, compare, PARALLEL)
                 page = []
         await in_parallel(page, compare, PARALLEL)
+        if is_kept and newer_work.is_repository(target, git_names):
+            self._repositories.add(target)
 
     async def _is_kept(self, step: Step) -> bool:
         """Return whether the name has a directory that can be compared."""
@@ -231,8 +298,11 @@ class Plan:
         self._count += 1
         report_count("comparing files", self._count)
         was, now = step.was, step.now
-        if self._only_missing and now is not None and (was is None or was.nlink == 1):
-            return
+        if self._only_missing and now is not None:
+            if step.parent not in self._changed and newer_work.has_changed(was, now):
+                self._changed.update(_parents(step.target))
+            if was is None or was.nlink == 1:
+                return
         if was is None:
             with suppress(NotFound):
                 await self._grow(step)
@@ -322,10 +392,17 @@ class Plan:
             with suppress(PermissionDenied):
                 usage = await self._live.usage(step.target)
                 entries, n_bytes = entries - usage.entries, n_bytes - usage.bytes
-        for above in map(str, PurePosixPath(step.target).parents):
+        self._count_growth(step.target, entries, n_bytes)
+        return n_bytes
+
+    def _count_growth(self, path: str, entries: int, n_bytes: int) -> None:
+        for above in _parents(path):
             self._entries[above] += entries
             self._bytes[above] += n_bytes
-        return n_bytes
+
+
+def _parents(path: str) -> Iterator[str]:
+    return map(str, PurePosixPath(path).parents)
 
 
 def _is_untouched(was: Attr, now: Attr) -> bool:

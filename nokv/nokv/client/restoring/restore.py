@@ -1,17 +1,21 @@
-"""Find a path in an earlier state, plan its restore, and run the plan."""
+"""Find paths in an earlier state, plan their restore, and run the plan."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext, suppress
-from itertools import chain
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from pathlib import PurePosixPath
 from posixpath import dirname
+from typing import NamedTuple
 
 from nokv.client.cluster.calls import is_time
 from nokv.client.cluster.options import Options
 from nokv.client.paths import at, split
 from nokv.client.readonly import SnapshotView
 from nokv.client.restoring.apply import Restorer
+from nokv.client.restoring.links import need_same_way, path_in
+from nokv.client.restoring.listing import OnChange, OnMixed
 from nokv.client.restoring.plan import Plan, Step, id_of, is_directory
 from nokv.client.restoring.recent_writes import OnRecent, report_recent
 from nokv.client.restoring.results import Restored
@@ -22,65 +26,127 @@ from nokv.client.versions.clones_workspaces import clone_to, view_at
 from nokv.client.versions.stored_imports import StoredImports
 from nokv.errors import CrossesShard, NotFound, PermissionDenied, VersionNotPinned
 from nokv.types.values import Attr
-from nokv.types.views import SnapshotReply
 
 
-async def path_in(fs: Writer, snapshot: SnapshotReply, path: str) -> str | None:
-    """Return the name of a path in a snapshot, whose directory may have been renamed; or None."""
-    top = snapshot.path_text.rstrip("/")
-    if f"{path}/".startswith(f"{top}/"):
-        return path
-    for above in (path, *map(str, PurePosixPath(path).parents)):
-        attr = await look_up(fs, above)
-        if attr is not None and (attr.view, attr.inode) == (snapshot.view, snapshot.inode):
-            return top + path.removeprefix(above)
-    return None
+class Listeners(NamedTuple):
+    """The callbacks of `AsyncClient.restore`."""
+
+    report: Report
+    on_change: OnChange
+    on_mixed: OnMixed | None
+    on_recent: OnRecent | None
 
 
 async def restore(
     fs: Writer,
     options: Options,
-    path: str,
+    paths: Sequence[str],
     past: SnapshotView,
-    report: Report,
-    on_recent: OnRecent | None,
+    listeners: Listeners,
     *,
     only_missing: bool,
+    dry_run: bool,
 ) -> Restored:
-    """Restore a path; see `AsyncClient.restore`."""
-    _, name = split(path)  # refuses the root
-    shown = await past.top()
-    source = path if is_time(past.name) else await path_in(fs, await past.info(), path)
-    if source is None:
-        hint = f"it has the directory {shown}"
-        raise NotFound(f"{past.name} does not have {path}", hint=hint)
-    top = await _step(fs, options, past, source, path, await past.lstat(source))
-    missing = await _missing_parents(fs, options, past, top)
-    base = (missing[0] if missing else top).parent
-    if top.is_workspace and top.now is None and source == shown and not is_time(past.name):
-        with suppress(CrossesShard, PermissionDenied):  # a clone also keeps owners and quotas
-            await fs.mkdir(base, parents=True, exist_ok=True)
-            await clone_to(fs.core, options, source, at(base), name, past.name)
-            report.add(top.item, "done")
-            return Restored(added=1 + (await past.usage(source)).entries)
-    plan = Plan(fs.core, options, past, report, only_missing=only_missing)
-    for step in missing:
-        await plan.add_directory(step)
-    await plan.compare(top)
+    """Restore some paths; see `AsyncClient.restore`."""
+    tops = await _tops(fs, options, past, paths)
+    if len(tops) == 1 and not dry_run and (cloned := await _clone(fs, options, past, tops[0])):
+        listeners.report.add(tops[0].item, "done")
+        listeners.on_change("added", tops[0].target)
+        return cloned
+    plan = Plan(fs.core, options, past, listeners.report, only_missing=only_missing)
+    bases = await _plan_parents(fs, options, past, plan, tops)
+    await plan.compare(tops)
+    if only_missing:
+        await plan.spare_newer_work(set(paths), listeners.on_change)
     await plan.check_quotas()
-    changed = path if path in plan.places else base
-    if changed == base:
+    if listeners.on_mixed is not None and (mixed := plan.mixed(tops)):
+        listeners.on_mixed(mixed)
+    overwritten = {
+        top.target if top.target in plan.places else top.parent
+        for top in tops
+        if top.now is not None and not only_missing
+    }
+    if listeners.on_recent is not None:
+        for path in sorted(overwritten):
+            trashed = (id_of(step.now) for step in plan.replacements() if step.now is not None)
+            await report_recent(fs.core, options, path, listeners.on_recent, trashed)
+    if dry_run:
+        return _preview(plan, listeners.on_change)
+    for base in {bases[top.parent] for top in tops if top.target not in plan.places}:
         attr = await look_up(fs, base) or await fs.mkdir(base, parents=True, exist_ok=True)
-        plan.places[base] = id_of(attr)
-    if on_recent is not None and top.now is not None and not only_missing:
-        steps = chain(plan.removals, plan.shrinking, plan.directories, plan.files, plan.links)
-        trashed = (id_of(step.now) for step in steps if step.now is not None)
-        await report_recent(fs.core, options, changed, on_recent, trashed)
-    restorer = Restorer(fs, options, past, plan, report)
-    stored = StoredImports(fs.core, options, at(changed), changed)
-    async with nullcontext() if only_missing or top.now is None else stored.kept():
+        plan.add_place(base, attr)
+    restorer = Restorer(fs, options, past, plan, listeners.report, listeners.on_change)
+    async with AsyncExitStack() as stack:
+        for path in sorted(overwritten):
+            await stack.enter_async_context(StoredImports(fs.core, options, at(path), path).kept())
         await restorer.run()
     return Restored(**restorer.counts)
+
+
+async def _tops(
+    fs: Writer, options: Options, past: SnapshotView, paths: Sequence[str]
+) -> list[Step]:
+    """Return the steps of the paths, without those that lie below others."""
+    named, tops = set(paths), list[Step]()
+    for path in sorted(named):
+        split(path)  # refuses the root
+        shown = await past.top()
+        source = path if is_time(past.name) else await path_in(fs, await past.info(), path)
+        if source is None:
+            hint = f"it has the directory {shown}"
+            raise NotFound(f"{past.name} does not have {path}", hint=hint)
+        was = await past.lstat(source)
+        if named.isdisjoint(map(str, PurePosixPath(path).parents)):
+            tops.append(await _step(fs, options, past, source, path, was))
+    for directory in {top.parent for top in tops}:
+        await need_same_way(fs, past, directory)
+    return tops
+
+
+async def _clone(fs: Writer, options: Options, past: SnapshotView, top: Step) -> Restored | None:
+    """Restore a removed workspace from its snapshot by a clone, which keeps owners and quotas."""
+    is_whole = not is_time(past.name) and top.source == await past.top()
+    if is_whole and top.is_workspace and top.now is None:
+        with suppress(CrossesShard, PermissionDenied):
+            await fs.mkdir(top.parent, parents=True, exist_ok=True)
+            _, name = split(top.target)
+            await clone_to(fs.core, options, top.source, at(top.parent), name, past.name)
+            return Restored(added=1 + (await past.usage(top.source)).entries)
+    return None
+
+
+async def _plan_parents(
+    fs: Writer, options: Options, past: SnapshotView, plan: Plan, tops: Sequence[Step]
+) -> dict[str, str]:
+    """Plan the removed directories above the paths.
+
+    Return for the directory of each path where the changes begin: there, or above those.
+    """
+    bases, planned = dict[str, str](), set[str]()
+    for top in tops:
+        if top.parent in bases:
+            continue
+        missing = await _missing_parents(fs, options, past, top)
+        base = bases[top.parent] = (missing[0] if missing else top).parent
+        with suppress(PermissionError):  # it is not needed for a directory that remains
+            if attr := await look_up(fs, base):
+                plan.add_place(base, attr)
+        for step in missing:
+            if step.target not in planned:
+                planned.add(step.target)
+                await plan.add_directory(step)
+    return bases
+
+
+def _preview(plan: Plan, on_change: OnChange) -> Restored:
+    counts = Counter[str]()
+    for step in plan.replacements():
+        counts[step.kind] += 1
+        on_change(step.kind, step.target)
+    for step in plan.adjustments:
+        counts["adjusted"] += 1
+        on_change("adjusted", step.target)
+    return Restored(**counts)
 
 
 async def _step(

@@ -14,6 +14,8 @@ from nokv.client.files.publish_plan import BATCH_LEVELS
 from nokv.client.files.umask import umask_in
 from nokv.client.paths import at as address
 from nokv.client.paths import encode_name
+from nokv.client.readonly import SnapshotView
+from nokv.client.restoring.links import need_same_way
 from nokv.client.trees.attributes import attributes_of, copy_attributes
 from nokv.client.trees.namespace_target import PARALLEL, IntoNamespace, Writer
 from nokv.client.trees.outcomes import UNDECIDED, Item, Report, item_list
@@ -45,6 +47,15 @@ class CopyTree(IntoNamespace):
         """Directories and links that are copied already, each after its directory."""
         self._umask = "", 0
         """The last target directory, and the umask in it."""
+
+    async def _named(self, source: str, target: str, *, is_part: bool) -> Item:
+        """Refuse to bring a name back through a link that has replaced it, or a name above it."""
+        is_in_place = posixpath.normpath(source) == posixpath.normpath(target)
+        if is_in_place and isinstance(self._shown, SnapshotView):
+            is_link = self.rules.keep_links and await self._shown.is_symlink(source)
+            way = posixpath.dirname(target) if is_link else target  # a link replaces a link
+            await need_same_way(self.fs, self._shown, way)
+        return await super()._named(source, target, is_part=is_part)
 
     async def run(
         self, sources: list[str], target: str, on_start: OnStart | None, *, preserve: bool

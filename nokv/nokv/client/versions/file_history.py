@@ -149,7 +149,9 @@ async def _in_history(
     core: Core, options: Options, path: AnyPath, known: list[Showing]
 ) -> list[Showing]:
     """Return the earlier generations that the history shows at a path, each at its last time."""
-    rows, found = (await list_moments(core, options, at(path))).rows, list[Showing]()
+    above, last = await followed(core, options, path)  # a link's name may have been another file
+    rows = (await list_moments(core, options, At(path=(*above, last)))).rows
+    found: list[Showing] = []
     seen = {(row.generation, row.inode) for row in known if _generation(row).live}
     for label, one in zip(labels(rows)[::-1], rows[::-1], strict=True):
         attr, past = one.attr, options._replace(at_version=one.version)

@@ -13,15 +13,16 @@ from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
-from nokv.client.paths import AnyPath, at, shown_path
+from nokv.client.paths import AnyPath, at, encode_name, shown_path
 from nokv.client.reads import ReadHandle
+from nokv.client.restoring.links import is_link
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.moments import list_moments
 from nokv.errors import CrossesShard, PermissionDenied, VersionNotPinned
 from nokv.paging import Pages
 from nokv.times import local_text
 from nokv.types.moments import HOUR_NS, Moment
-from nokv.types.reads import DirPage, GetUsage, ReadDir, UsageReply
+from nokv.types.reads import BytesReply, DirPage, GetUsage, ReadDir, ReadLink, UsageReply
 from nokv.types.values import At, Attr, FileType
 
 PAUSE_NS: Final = 150 * 10**9
@@ -50,7 +51,7 @@ class Timeline(NamedTuple):
     states: tuple[PathState, ...]
     """The oldest comes first, and the present last."""
     suggested: PathState | None
-    """The last state before the path shrank or was removed."""
+    """The last state before the path shrank, was removed, or was replaced by a link."""
     is_removal: bool
     """Whether it then lost names, so that `only_missing` brings them back."""
     is_on: bool
@@ -69,8 +70,10 @@ def labels(rows: Sequence[Moment]) -> list[str]:
 
 async def timeline(core: Core, options: Options, path: AnyPath) -> Timeline:
     """Return the states of a path; see `AsyncClient.timeline`."""
-    now = await look_up(ReadHandle(core, options), shown_path(path))
-    listed = await list_moments(core, options, at(path, follow=now is not None))
+    before_link = await replaced_by_link(core, options, shown_path(path))
+    now = await look_up(ReadHandle(core, options), shown_path(path), follow=before_link is None)
+    follow = now is not None and before_link is None
+    listed = await list_moments(core, options, at(path, follow=follow))
     states = [
         PathState(label, one.wall_ns, _type(one.attr), one.entries, one.size_bytes)
         for label, one in zip(labels(listed.rows), listed.rows, strict=True)
@@ -79,18 +82,50 @@ async def timeline(core: Core, options: Options, path: AnyPath) -> Timeline:
     if kind == FileType.DIRECTORY:
         usage = await ask(core, options, GetUsage(at(path)), UsageReply)
     states.append(PathState("", time.time_ns(), kind, usage.entries, usage.bytes))
+    if kind not in {None, FileType.DIRECTORY}:
+        earlier = _before_shrinking(states)
+        for state, row in zip(states, listed.rows, strict=False):
+            if before_link is not None and row.version == before_link.version:
+                earlier = state
+        return Timeline(tuple(states), earlier, is_removal=False, is_on=listed.is_on)
     counts = [one.entries + bool(one.file_type) for one in states]
     removal = before_loss(states, counts)
     suggested = removal or before_loss(states, [one.size_bytes for one in states])
     rows = listed.rows
     during = range(_notable(counts)[-1], states.index(removal), -1) if removal else ()
     written = [
-        states[n] for n in during if await _has_newer(core, options, rows[n], rows[n - 1].version)
+        states[n] for n in during if await has_newer(core, options, rows[n], rows[n - 1].version)
     ]
     return Timeline(tuple(states), suggested, removal is not None, listed.is_on, tuple(written))
 
 
-async def _has_newer(core: Core, options: Options, state: Moment, version: int) -> bool:
+async def replaced_by_link(core: Core, options: Options, path: str) -> Moment | None:
+    """Return the last state in which the name of a link was something else; or None."""
+    live = ReadHandle(core, options)
+    if not await is_link(live, path):
+        return None
+    text, same = encode_name(await live.readlink(path)), {(await live.lstat(path)).inode}
+    for state in reversed((await list_moments(core, options, at(path, follow=False))).rows):
+        if state.attr is None or state.attr.inode in same:
+            continue
+        if file_type(state.attr) != FileType.SYMLINK:
+            return state
+        request = ReadLink(At(state.attr.view, state.attr.inode, follow=False), state.version)
+        past = options._replace(at_version=state.version)
+        if (await ask(core, past, request, BytesReply)).data != text:
+            return state
+        same.add(state.attr.inode)
+    return None
+
+
+def _before_shrinking(states: Sequence[PathState]) -> PathState | None:
+    """Return the state before a file last lost a tenth of its bytes, as by `>`."""
+    sizes = [one.size_bytes for one in states]
+    shrunk = [n for n in _notable(sizes) if sizes[n + 1] <= 0.9 * sizes[n]]
+    return states[shrunk[-1]] if shrunk else None
+
+
+async def has_newer(core: Core, options: Options, state: Moment, version: int) -> bool:
     """Return whether a directory may have a file that was written after a version."""
     if state.attr is None or not 0 < state.entries <= SEARCHED_MAX:
         return state.entries > 0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shlex
+import sys
 
 import pytest
 
@@ -125,3 +127,47 @@ def test_a_rollback_warns_of_the_recent_files_that_it_affects(nokv) -> None:
     assert ("/busy/job/new/log" in done.err, "same" in done.err) == (True, False)
     done = nokv("rollback", "/busy", "busy")
     assert (done.code, "/busy/job/same" in done.err, "--copy" in done.err) == (0, True, True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "answer", "is_back"),
+    [((), "n", False), ((), "y", True), (("--yes",), "", True), (("--dry-run",), "", False)],
+)
+def test_missing_asks_on_a_terminal_before_it_mixes_two_times(
+    nokv, monkeypatch, flags, answer, is_back
+) -> None:
+    name = f"mixed{answer}{''.join(flags)}"
+    nokv("mkdir", "-p", f"/{name}/lost")
+    nokv("snapshot", "create", f"/{name}", "--name", name)
+    nokv("mv", f"/{name}/lost", f"/{name}/new")
+    terminal = io.StringIO(answer)
+    terminal.isatty = lambda: True
+    monkeypatch.setattr(sys, "stdin", terminal)
+    done = nokv("rollback", "--missing", *flags, f"/{name}", name)
+    assert (done.code, f"/{name}/lost" in done.err) == (int(answer == "n"), True)
+    assert ("lost" in nokv("ls", f"/{name}").out) == is_back
+
+
+def test_only_a_copy_takes_several_paths_and_a_dry_run(nokv) -> None:
+    paths = "/several/a", "/several/b"
+    nokv("mkdir", "-p", *paths)
+    nokv("snapshot", "create", "/several", "--name", "several")
+    nokv("rmdir", *paths)
+    assert nokv("rollback", *paths, "several").code == 2
+    assert nokv("rollback", "--dry-run", "/several", "several").code == 2
+    (done,) = nokv("rollback", *paths, "--copy", "--json", "several").json()
+    assert tuple(one["path"] for one in done["changes"]) == paths
+
+
+@pytest.mark.parametrize("name", ["file", "directory"])
+def test_revert_acts_on_the_name_that_a_link_has_replaced(nokv, name) -> None:
+    top = f"/linked-{name}"
+    nokv("put", "--parents", __file__, f"{top}/d/config")
+    nokv("snapshot", "create", top, "--name", top[1:])
+    nokv("put", "--parents", pytest.__file__, f"{top}/e/config")
+    before = nokv("cat", f"{top}/e/config").out
+    link, target = ("d/config", "../e/config") if name == "file" else ("d", "e")
+    nokv("rm", "-r", f"{top}/{link}")
+    assert nokv("ln", "-s", target, f"{top}/{link}").code == 0
+    assert nokv("revert", "--at", top[1:], f"{top}/d/config").code == int(name == "directory")
+    assert nokv("cat", f"{top}/e/config").out == before

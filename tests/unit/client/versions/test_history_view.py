@@ -9,7 +9,6 @@ from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.agent import Verbs
 from nokv.client import PathState, Restored
-from nokv.client.versions.remover import remover
 from nokv.client.versions.timeline import before_loss
 from nokv.errors import InvalidArgument, NotFound, OutsideRoot, PermissionDenied, VersionNotPinned
 from nokv.times import local_text, moment_ns
@@ -47,13 +46,12 @@ async def test_a_restored_workspace_forgets_its_removed_predecessor():
 @in_loop
 async def test_the_history_names_who_removed_a_path(asked):
     async with recorded() as (running, fs, _), running.connect(caller=Caller(0, 0)) as root:
-        assert await remover(fs.core, asked, await fs.timeline(asked)) == ""
+        assert (await fs.losses(asked)).removals == ()
         await root.unlink("/home/t/a")
         for path in "/home/t/d/b", "/home/t/d/link":
             await fs.unlink(path)
         await fs.rmdir("/home/t/d")
-        who = await remover(fs.core, asked, await fs.timeline(asked))
-        assert who.split(" on ")[0] == "uid 7"
+        assert (await fs.losses(asked)).suggested.who.split(" on ")[0] == "uid 7"
 
 
 @in_loop
@@ -146,6 +144,7 @@ async def test_a_confined_client_remains_in_its_directory():
         for path in ("/home/t/a", "/home/t/d/link"):
             with pytest.raises(OutsideRoot):
                 await fs.at(at).read(path)
+        assert (await fs.losses("/home/t/d")).restores[0].paths == ("/home/t/d/b",)
         assert await fs.restore("/home/t/d", at) == Restored(added=1)
 
 
