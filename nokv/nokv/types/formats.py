@@ -280,6 +280,9 @@ be evicted."""
 GIVE_UP_FORMAT: Final = 34
 """From this format on, the history can give up a removed body, and keep its moments."""
 
+OWNED_TRASH_FORMAT: Final = 34
+"""From this format on, a token may restore the entries of the trash that its user owns."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
