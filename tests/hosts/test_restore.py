@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from tests.hosts import by_hand, checks, software
 from tests.hosts.by_hand import Page, append, give_certificate, with_endpoint
-from tests.hosts.checks import CONFIG, WITH_KEYS
+from tests.hosts.checks import WITH_KEYS
 from tests.hosts.machines import boot
 
 pytestmark = pytest.mark.hosts
@@ -48,7 +48,7 @@ def renew_certificates(network, page, cluster, folder, nodes):
 def add_node(first, node, page):
     node.write("join.json", first.run("cat join.json"))
     printed = node.run(page["--join join.json"].replace("--node 2", f"--node {node.number}"))
-    first.run(re.search("nokv member add .*", printed)[0].replace("--config NODE.TOML", CONFIG))
+    first.run(re.search("nokv member add .*", printed)[0])
 
 
 def test_a_lost_cluster_is_restored(network, tmp_path):

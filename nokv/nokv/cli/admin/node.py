@@ -123,10 +123,10 @@ def _init(options: argparse.Namespace) -> int:
         print(f"node {made.node} of cluster {made.cluster.cluster} is initialised")
         if made.node not in {member.node for member in made.cluster.members}:
             here = init.added_as(options.config, overrides)
-            print("start it with nokv serve, then run this on the machine of a member:")
+            print("start it with nokv serve, then run this as root on the machine of a member:")
             print(
                 f"nokv member add {made.node} --incarnation {made.incarnation}"
-                f" --peer {here.peer} --rpc {here.rpc} --wait --config NODE.TOML"
+                f" --peer {here.peer} --rpc {here.rpc} --wait"
             )
         return 0
     if not options.store:
