@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
-from nokv.cli.admin.doctor_local import Finding
+from nokv.cli.admin.doctor_local import Finding, replacing
 from nokv.cli.admin.status import lacks_space, scan_age
 from nokv.cli.connection import guard_exported_secret
 from nokv.cli.namespace.retention import retaining
@@ -133,9 +133,12 @@ def _are_all_members(answered: list[NodeStatus]) -> bool:
 
 def _node(one: NodeStatus) -> Finding:
     if one.status is None:
-        advice = one.advice or "check the address, start the node, or read its log"
-        text = f"no answer from node {one.node}" if one.node else "no answer"
-        return Finding("failure", f"node at {one.address}", f"{text}: {one.error}", advice)
+        text, advice = "no answer", "check the address, start the node, or read its log"
+        if one.node:
+            text += f" from node {one.node}"
+            advice = f"run nokv doctor on its machine; if that is lost, {replacing(one.node)}"
+        subject = f"node at {one.address}"
+        return Finding("failure", subject, f"{text}: {one.error}", one.advice or advice)
     subject = f"node {one.status.node} at {one.address}"
     if one.needs_operator:
         return Finding("failure", subject, one.trouble or one.warning)

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -116,9 +117,16 @@ def has_run(data_dir: Path) -> bool:
     return state_path(data_dir).exists()
 
 
+def replacing(node: int) -> str:
+    """Return the advice for a node that cannot return."""
+    return f"replace it: run the playbook with -e nokv_replace={node}, or follow nokv member --help"
+
+
 def node_process(data_dir: Path) -> Iterator[Finding]:
     """Report a node that has stopped, or that its service keeps restarting."""
     from nokv.server import last_failure
+    from nokv.server.datadir import read_identity
+    from nokv_replication.storage.segments import KEEP
 
     try:
         failure, is_running = last_failure.read(data_dir), is_locked(data_dir / "lock")
@@ -128,6 +136,9 @@ def node_process(data_dir: Path) -> Iterator[Finding]:
     if failure is not None and (age_s < RESTARTING_S or not is_running):
         text = f"it failed {output.duration(age_s)} ago: {output.shown(failure.text)}"
         advice = "read its log: journalctl -u nokv -e"
+        if KEEP in failure.text:  # its log is damaged
+            with suppress(NokvError):
+                advice = replacing(read_identity(data_dir).node)
         yield Finding("failure", "this node", text, advice)
     elif not is_running and has_run(data_dir):
         yield Finding("failure", "this node", "it does not run", "start it: systemctl start nokv")
