@@ -39,20 +39,29 @@
   become: true
   any_errors_fatal: true
   tasks:
+    - name: Report that the nodes remain as they are
+      ansible.builtin.debug:
+        msg: A node is down, so this run changes only the mounts and caches of this machine.
+      when: _skips_nodes
+    - name: Skip the nodes
+      ansible.builtin.meta: end_play
+      when: _skips_nodes
+    - name: Start a restored cluster
+      ansible.builtin.include_tasks: tasks/restored.yml
+      when: nokv_restored is defined
     - name: Prepare new nodes
       ansible.builtin.include_tasks: tasks/create.yml
       when: not _here.has_started
     - name: Provide the certificate
-      ansible.builtin.import_tasks: tasks/certificate.yml
-      vars:
-        _holder: [node, "{{ nokv_node }}"]
-        _tls: "{{ _settings.tls }}"
-        _owner: nokv
+      ansible.builtin.import_tasks: tasks/node_certificate.yml
     - name: Enable the service, and start new nodes
       ansible.builtin.systemd_service:
         name: nokv
         enabled: true
         state: "{{ omit if _here.has_started else 'started' }}"
+    - name: Change the members
+      ansible.builtin.include_tasks: tasks/members.yml
+      when: _adds_nodes
     - name: Wait for new nodes
       ansible.builtin.include_tasks: tasks/health.yml
       when: not _here.has_started
@@ -88,7 +97,7 @@
   tasks:
     - name: Update the node
       ansible.builtin.include_tasks: tasks/update.yml
-      when: inventory_hostname in _nodes | selectattr('has_started') | map(attribute='name')
+      when: not _skips_nodes and inventory_hostname in _nodes | selectattr('has_started') | map(attribute='name')
 
 - name: Set up the compute nodes
   hosts: nokv_compute

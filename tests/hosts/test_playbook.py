@@ -11,6 +11,7 @@ from tests.hosts.by_hand import certs
 from tests.hosts.checks import CONFIG, WITH_KEYS
 from tests.hosts.machines import boot, until
 from tests.hosts.playbook import Playbook
+from tests.hosts.services import KEYS
 
 pytestmark = pytest.mark.hosts
 
@@ -107,13 +108,35 @@ def test_wiped_nodes_get_no_second_cluster(network, playbook, tmp_path):
     checks.wait_until_ready(network)
 
 
-def test_an_unreachable_node_stops_the_run(network, playbook):
+def test_an_unreachable_node_leaves_only_the_compute_nodes(network, playbook, wheel, tmp_path):
+    processes = checks.node_processes(network)[1:]
     network.nodes[0].shut_down()
     try:
         check_refused(playbook, "10.0.0.1")
         check_refused(playbook, "10.0.0.1", "--limit", "node2,node3")
+        other = rebuilt(wheel, tmp_path)
+        check_refused(playbook, "nokv_wheel", "--limit", "nokv_compute", nokv_wheel=other)
+        playbook.run("--limit", "nokv_compute", nokv_environment=KEYS | {"CHANGED": "1"})
+        for machine in (network.compute, network.nodes[2]):
+            machine.run("grep CHANGED /etc/nokv/environment")
     finally:
         boot(network.nodes[0])
+    checks.wait_until_ready(network)
+    assert checks.node_processes(network)[1:] == processes
+    playbook.run()
+
+
+def test_only_a_lost_node_is_replaced(network, playbook, monkeypatch):
+    first, second, _ = network.nodes
+    check_refused(playbook, "nokv_replace", nokv_replace=2)
+    with without(second, "/var/lib/nokv"):
+        check_refused(playbook, "node 2", nokv_replace=7)
+        monkeypatch.setitem(playbook.inventory["nokv_nodes"]["hosts"]["node2"], "nokv_node", 4)
+        check_refused(playbook, "nokv_replace")
+        check_refused(playbook, "Node 2", nokv_replace=7)
+        check_refused(playbook, "--limit", "--limit", "node2", nokv_replace=2)
+        with changed(first, "systemctl stop nokv", "systemctl start nokv"):
+            check_refused(playbook, "majority", nokv_replace=2, nokv_wait_s=3)
     checks.wait_until_ready(network)
 
 

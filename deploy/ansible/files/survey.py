@@ -1,6 +1,7 @@
 """Print what a machine has of NoKV as JSON, without secrets: survey.py NAME CA_FILE [DATA_DIR]."""
 
 import json
+import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -21,6 +22,7 @@ settings = _read("/etc/nokv/node.toml")
 manual = {} if settings.startswith("# Ansible") else tomllib.loads(settings)
 installed = Path("/opt/nokv/lib").glob("*/site-packages/nokv-*.dist-info")
 fstab = [line.partition("#")[0].split() for line in _read("/etc/fstab").splitlines()]
+service = subprocess.run(["systemctl", "is-active", "--quiet", "nokv"], check=False)
 found = {
     "name": name,
     "wheel": _read("/opt/nokv/wheel.sha256").strip(),
@@ -29,6 +31,7 @@ found = {
     "cluster": identity.get("cluster", {}).get("cluster", ""),
     "node": identity.get("node", 0),
     "has_started": any(any(Path(one).glob("shard-*/state")) for one in data_dir),
+    "is_running": service.returncode == 0,
     "manual_settings": {key: value for key, value in manual.items() if value},
     "fstab": [one[1] for one in fstab if one[2:3] in (["nokv"], ["fuse.nokv"])],
     "mounted": [line.split()[1] for line in _read("/proc/mounts").splitlines()],

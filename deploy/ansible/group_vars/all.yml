@@ -8,6 +8,8 @@ _config: --config /etc/nokv/node.toml
 _with_environment: systemd-run --quiet --wait --pipe --collect --property EnvironmentFile=/etc/nokv/environment
 _python: "{{ nokv_python | default('python3') }}"
 _force: "{{ nokv_force | default(false) | bool }}"
+_lost: "{{ nokv_replace | default('') | string | regex_findall('[0-9]+') | map('int') }}"
+_adds_nodes: "{{ nokv_replace is defined or nokv_restored is defined }}"
 
 _wheel: "{{ [inventory_dir, nokv_wheel | expanduser] | path_join }}"
 _dependencies: "{{ [inventory_dir, nokv_dependencies | expanduser] | path_join }}"
@@ -33,7 +35,8 @@ _settings: "{{ _default_settings | combine(nokv_settings | default({}), recursiv
 _peer: "{{ _settings.peer.advertise | default(_settings.peer.listen) }}"
 _rpc: "{{ _settings.rpc.advertise | default(_settings.rpc.listen) }}"
 _cluster: "{{ groups.nokv_nodes | map('extract', hostvars, '_rpc') | join(',') }}"
-_numbers: "{{ groups.nokv_nodes | map('extract', hostvars, 'nokv_node') | map('int') }}"
+_number: "{{ nokv_node | int }}"
+_numbers: "{{ groups.nokv_nodes | map('extract', hostvars, '_number') }}"
 
 _client_tls: {ca: /etc/nokv/ca.crt, cert: /etc/nokv/client.crt, key: /etc/nokv/client.key}
 _fstab_order:
@@ -44,11 +47,18 @@ _fstab_order:
 _caches: "{{ groups.nokv_compute | default([]) | map('extract', hostvars) | selectattr('nokv_cache', 'defined') | map(attribute='_address') }}"
 _mounts: "{{ nokv_mounts | default([]) }}"
 
-# The answers of files/survey.py at the start of the run: of all nodes, and of this machine.
-_nodes: "{{ _node_surveys.results | map(attribute='stdout') | map('from_json') }}"
-_here: "{{ _survey.stdout | from_json if _survey is defined else _nodes[groups.nokv_nodes.index(inventory_hostname)] }}"
-_initialised: "{{ _nodes | selectattr('cluster') }}"
+# The answers of files/survey.py at the start of the run: of all nodes that answer, and of this machine.
+_answered: "{{ _node_surveys.results | selectattr('rc', 'defined') | rejectattr('rc') }}"
+_nodes: "{{ _answered | map(attribute='stdout') | map('from_json') }}"
+_here: "{{ _survey.stdout | from_json if _survey is defined else _nodes | selectattr('name', '==', inventory_hostname) | first }}"
+_initialised: "{{ _nodes | selectattr('cluster') | sort(attribute='node') }}"
 _first: "{{ (_initialised + _nodes)[0].name }}"
+
+# The answer of `nokv member list`, and the machines that must still become voters.
+_members: "{{ _member_list.stdout_lines | default([]) | map('from_json') }}"
+_joining: >-
+  {{ groups.nokv_nodes | map('extract', hostvars) | rejectattr('_number', 'in', _members | selectattr('voter') | map(attribute='node'))
+  | sort(attribute='_number') | map(attribute='inventory_hostname') if _adds_nodes else [] }}
 
 # The last answer of `nokv status`, whose exit code only shows that a majority is ready.
 _rows: "{{ _status.stdout.splitlines() | map('from_json') }}"

@@ -1,8 +1,10 @@
 # While a CA is replaced, the files hold several. The first one in the operator's file signs.
 - name: Refuse a machine that trusts another CA
   ansible.builtin.fail:
-    msg: "{{ _tls.ca }} on {{ inventory_hostname }} lacks the CA of {{ _certs }}. Name the right folder in nokv_certs."
-  when: _here.ca != '' and lookup('file', _certs ~ '/ca.crt').split('-----')[2] not in _here.ca
+    msg: >-
+      {{ _tls.ca }} on {{ inventory_hostname }} lacks the CA of {{ _certs }}. Name the right folder in nokv_certs.
+      After the restore of a cluster, add -e nokv_restored=ID.
+  when: nokv_restored is not defined and _here.ca != '' and lookup('file', _certs ~ '/ca.crt').split('-----')[2] not in _here.ca
 
 - name: Create the certificate on this machine, unless the CA has signed it for 60 more days
   ansible.builtin.shell:

@@ -17,6 +17,10 @@
       nokv_store must name a store such as s3://bucket/prefix, got {{ nokv_store | default('nothing') }}.
       {% elif _given | min < 1 or _given | unique != _given %}
       Each machine in nokv_nodes needs its own nokv_node of 1 or more, got {{ _given }}.
+      {% elif nokv_replace is defined and (nokv_replace | string is not match('[][0-9, ]*[0-9][] ]*$') or _lost | intersect(_given)) %}
+      nokv_replace must be the number of the lost node, and its successor needs a new nokv_node, got {{ nokv_replace }}.
+      {% elif nokv_restored is defined and nokv_restored | string is not match('[A-Za-z0-9_.-]+$') %}
+      nokv_restored must be the id of the cluster that the restore has printed, got {{ nokv_restored }}.
       {% elif nokv_environment | default({}) is not mapping %}
       nokv_environment must map the names of variables to their values.
       {% elif nokv_settings | default({}) is not mapping %}

@@ -39,7 +39,18 @@
       not_reloaded: "{{ (_reloads.stdout | from_json).refused }}"
   when: (_reloads.stdout | from_json).refused | length > 0
 
-- name: Require that the mounts work, which they do not after a crash or with a revoked certificate
-  ansible.builtin.command: timeout 60 find {{ item.path }}/ -mindepth 1 -maxdepth 1 -quit
+- name: List the top of each mount
+  ansible.builtin.command: timeout --signal KILL 60 find {{ item.path }}/ -mindepth 1 -maxdepth 1 -quit
   loop: "{{ _mounts }}"
+  register: _listings
   changed_when: false
+  failed_when: false
+
+- name: Require that the mounts work, which they do not after a crash or a restore, or with a revoked certificate
+  ansible.builtin.fail:
+    msg: >-
+      {{ item.item.path }} does not work: {{ item.stderr or 'no answer' }}. See nokv doctor on this machine.
+      After a restore, run nokv umount {{ item.item.path }}, and repeat this run.
+  loop: "{{ _listings.results | selectattr('rc') }}"
+  loop_control:
+    label: "{{ item.item.path }}"

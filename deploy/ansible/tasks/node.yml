@@ -6,8 +6,8 @@
     src: node.toml.j2
     dest: /etc/nokv/node.toml
     mode: "644"
-    # The check needs the certificate. Before that exists, `nokv init` checks the settings.
-    validate: "{{ _nokv ~ ' config check %s' if _here.ca else omit }}"
+    # The check needs the certificate. On a new node, `nokv init` checks the settings.
+    validate: "{{ _nokv ~ ' config check %s' if _here.has_started else omit }}"
 
 - name: Write the unit
   ansible.builtin.import_tasks: unit.yml
