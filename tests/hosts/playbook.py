@@ -85,8 +85,8 @@ class Playbook:
         data = self.network.folder.glob("*/disk/var/lib/nokv/data/*")
         stored = "".join(one.read_text() for one in data if one.name in ("node.json", "keyring"))
         return {
-            KEYS["AWS_ACCESS_KEY_ID"],
-            KEYS["AWS_SECRET_ACCESS_KEY"],
+            self.variables["nokv_environment"]["AWS_ACCESS_KEY_ID"],
+            self.variables["nokv_environment"]["AWS_SECRET_ACCESS_KEY"],
             *(key.read_text().splitlines()[1] for key in self.certs.glob("*.key")),
             *re.findall("[0-9a-f]{64}", stored),
         }

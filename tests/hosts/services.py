@@ -36,6 +36,31 @@ def start_bucket(network: Network) -> None:
     until(lambda: network.run(*CURL, health).returncode == 0, "the bucket answers")
 
 
+def add_bucket_user(network: Network) -> dict[str, str]:
+    """Return the keys of a new user, to whom a policy applies."""
+    name, secret = secrets.token_hex(8), secrets.token_hex(16)
+    set_policy(network, allows_writes=True)
+    _administer(network, "user", "add", "minio", name, secret)
+    _administer(network, "policy", "attach", "minio", "nokv", "--user", name)
+    return KEYS | {"AWS_ACCESS_KEY_ID": name, "AWS_SECRET_ACCESS_KEY": secret}
+
+
+def set_policy(network: Network, *, allows_writes: bool) -> None:
+    actions = ["s3:*"] if allows_writes else ["s3:Get*", "s3:List*"]
+    statement = {"Effect": "Allow", "Action": actions, "Resource": ["arn:aws:s3:::*"]}
+    policy = {"Version": "2012-10-17", "Statement": [statement]}
+    (network.folder / "policy.json").write_text(json.dumps(policy))
+    _administer(network, "policy", "create", "minio", "nokv", "policy.json")
+
+
+def _administer(network: Network, *command: str) -> None:
+    keys = f"{KEYS['AWS_ACCESS_KEY_ID']}:{KEYS['AWS_SECRET_ACCESS_KEY']}"
+    host = f"MC_HOST_minio={ENDPOINT.replace('://', f'://{keys}@')}"
+    client = program("minio-client"), "--config-dir", "mc", "admin"
+    done = network.run("sh", "-c", f'{host} no_proxy={BRIDGE} "$@"', "sh", *client, *command)
+    assert done.returncode == 0, done.stderr
+
+
 def start_prometheus(network: Network, targets: list[str]) -> None:
     settings = {
         "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},

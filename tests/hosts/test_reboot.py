@@ -1,11 +1,11 @@
 """Jobs keep their checkpoints through an upgrade, reboots, a power cut and a new admin secret."""
 
 import time
-from pathlib import Path
 
 import pytest
 from tests.hosts import checks, services, software
 from tests.hosts.checks import CONFIG, WITH_KEYS
+from tests.hosts.job_units import start_jobs, wait_for_checkpoints
 from tests.hosts.machines import boot, until
 from tests.hosts.playbook import Playbook
 
@@ -16,31 +16,7 @@ MOUNTS = {
     "fstab": {"fstab": True},
     "write-back": {"fstab": True, "options": "write-back,force"},
 }
-JOB = """
-[Unit]
-After=remote-fs.target
-[Service]
-ExecStart=python3 /root/job.py /mnt/%i /root/%i.ledger
-[Install]
-WantedBy=multi-user.target
-"""
 CRITICAL = 'ALERTS{severity="critical", alertstate="firing"}'
-
-
-def start_jobs(machine):
-    machine.write("job.py", Path(__file__).with_name("job.py").read_text())
-    machine.write("/etc/systemd/system/job@.service", JOB)
-    for name in MOUNTS:
-        machine.run(f"touch {name}.ledger; systemctl enable --now job@{name}")
-
-
-def wait_for_checkpoints(machine):
-    def counts():
-        script = "systemctl status job@$name >&2; wc -l < $name.ledger"
-        return machine.run(f"for name in {' '.join(MOUNTS)}; do {script}; done").split()
-
-    before = counts()
-    until(lambda: all(map(str.__ne__, before, counts())), "each job saves a checkpoint")
 
 
 def upgrade(network, playbook, wheel):
@@ -87,24 +63,24 @@ def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
     playbook.run()
     assert all("0.5.0" in one["build"] for one in checks.status(network))
     services.start_prometheus(network, [f"{node.address}:7301" for node in network.nodes])
-    start_jobs(compute)
-    wait_for_checkpoints(compute)
+    start_jobs(compute, MOUNTS)
+    wait_for_checkpoints(compute, MOUNTS)
 
     upgrade(network, playbook, wheel)
-    wait_for_checkpoints(compute)
+    wait_for_checkpoints(compute, MOUNTS)
 
     for machine in network.machines:
         machine.shut_down()
         boot(machine)
         checks.wait_until_ready(network)
-        wait_for_checkpoints(compute)
+        wait_for_checkpoints(compute, MOUNTS)
     assert compute.run("cat *.ledger").count("/last-") == len(MOUNTS)
 
     cut_power(network)
-    wait_for_checkpoints(compute)
+    wait_for_checkpoints(compute, MOUNTS)
 
     replace_secret(network)
-    wait_for_checkpoints(compute)
+    wait_for_checkpoints(compute, MOUNTS)
 
     compute.run("systemctl stop 'job@*'; sha256sum --check --strict --quiet *.ledger")
     for machine in network.machines:
