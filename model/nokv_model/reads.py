@@ -405,6 +405,7 @@ def _body_map(state: State, resolver: Resolver, read: r.BodyMap) -> r.BodyMapRep
         message = "only a regular file has a body"
         raise InvalidArgument(message)
     access.require(resolver.caller, inode, R)
+    moment_access.require_content(inode)
     content = _leased(state, inode.key, read) if read.body else inode.content
     if content is None:
         message = f"body {read.body} is not leased at version {read.lease_version}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 from typing import TYPE_CHECKING
 
-from nokv.errors import NameTooLong, NotSupported, PermissionDenied
+from nokv.errors import NameTooLong, PermissionDenied
 from nokv.types.moments import ListMoments, ListRetained
 from nokv.types.reads import Access
 from nokv.types.values import At, Caller
@@ -37,8 +37,6 @@ def compare_rights(world: World) -> None:
                 have = bool(world.machine.read(user, Access(At(*key), 4, version)))
             except PermissionDenied:
                 have = False
-            except NotSupported:  # only an admitted user learns that the contents are given up
-                have = inode.is_given_up
             except NameTooLong:
                 continue
             if have != moment_access.may(state, user, version, key, 4):

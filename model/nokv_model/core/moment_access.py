@@ -24,10 +24,14 @@ def remember(state: State) -> None:
 
 
 def require(state: State, caller: Caller, version: int, inode: Inode, mask: int) -> None:
-    """Raise if the version is a moment, at which the caller lacks permissions, or the content."""
+    """Raise PermissionDenied if the version is a moment, at which the caller lacks permissions."""
     if version in state.moments and not may(state, caller, version, inode.key, mask):
         raise PermissionDenied("it was closed then, or has been closed since")
-    if mask & R and inode.is_given_up:
+
+
+def require_content(inode: Inode) -> None:
+    """Raise NotSupported for a file of a moment that has lost its content."""
+    if inode.is_given_up:
         raise NotSupported("the content was given up")
 
 

@@ -112,6 +112,7 @@ def _source(step: Step, at: At, version: int) -> Inode:
     access.require_regular(inode)
     access.require(step.caller, inode, R)
     moment_access.require(step.state, step.caller, version, inode, R)
+    moment_access.require_content(inode)
     return inode
 
 

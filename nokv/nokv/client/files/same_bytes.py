@@ -5,7 +5,7 @@ from __future__ import annotations
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.read import WINDOW_CHUNKS, fetch_map, read_at
-from nokv.errors import ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
+from nokv.errors import NotSupported, ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.merges import Node
 from nokv.types.shards import shard_of
@@ -28,7 +28,8 @@ async def has_same_bytes(
 ) -> bool:
     """Compare two regular files. Read only the chunks that nothing else proves equal.
 
-    If `now` is closed, damaged or removed, it differs. The errors of `was` are raised.
+    If `now` is closed, damaged or removed, it differs. So does a file whose contents the history
+    has given up. Other errors of `was` are raised.
     """
     if (known := same_by_attributes(was, now)) is not None:
         return known
@@ -42,10 +43,13 @@ async def has_same_bytes(
     ]
     offset, step = 0, WINDOW_CHUNKS * CHUNK_BYTES
     while offset < was.size:
-        one = (await fetch_map(*left, offset, step)).chunks
+        try:
+            one = (await fetch_map(*left, offset, step)).chunks
+        except NotSupported:
+            return False
         try:
             two = (await fetch_map(*right, offset, step)).chunks
-        except (PermissionDenied, Stale):
+        except (NotSupported, PermissionDenied, Stale):
             return False
         for index in sorted(one.keys() | two.keys()):
             if _layout(one.get(index)) == _layout(two.get(index)):

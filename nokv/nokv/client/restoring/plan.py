@@ -39,6 +39,7 @@ from nokv.errors import (
     NoSpace,
     NotADirectory,
     NotFound,
+    NotSupported,
     ObjectStoreDenied,
     OutsideRoot,
     PermissionDenied,
@@ -46,7 +47,7 @@ from nokv.errors import (
 )
 from nokv.progress import report_count
 from nokv.types.copies import GetQuota, QuotaReply
-from nokv.types.reads import PRESENT, Access
+from nokv.types.reads import PRESENT, BodyMap
 from nokv.types.values import Attr
 
 PARALLEL: Final = 32
@@ -147,6 +148,8 @@ class Plan:
         """With `only_missing`: the directories with new or changed files below them."""
         self._repositories: set[str] = set()
         """Those of git that exist."""
+        self._incomplete: set[str] = set()
+        """The nearest existing directories of files whose contents the history has given up."""
         self._count = 0
 
     def link_key(self, step: Step) -> LinkKey:
@@ -166,11 +169,38 @@ class Plan:
         """Plan some names and everything below them. Raise the errors of these names themselves."""
         waiting = _steps()
         for top in tops:
-            await (self._directory(top, waiting) if is_directory(top.was) else self._name(top))
+            try:
+                await (self._directory(top, waiting) if is_directory(top.was) else self._name(top))
+            except NotSupported as error:  # the other names can return nevertheless
+                self._fail(top, error)
         while waiting:
             with self._reporting(step := waiting.pop()):
                 await self._directory(step, waiting)
         await self._join_links()
+        if self._incomplete:
+            self._spare_neighbours()
+
+    def _spare_neighbours(self) -> None:
+        """Move nothing to the trash beside a file that cannot return.
+
+        The present names may be the only complete checkpoint.
+        """
+        message = "{} remains, because a file beside it cannot be restored"
+        hint = "to restore it nevertheless, name its path"
+
+        def harmless(steps: Spool[Step]) -> Spool[Step]:
+            kept = _steps()
+            for step in steps:
+                if step.now is None or step.parent not in self._incomplete:
+                    kept.append(step)
+                elif step.was is not None:
+                    error = NotSupported(message, step.target, hint=hint)
+                    self._report.add(step.item, "failed", error, step.target)
+            return kept
+
+        self.removals, self.shrinking = harmless(self.removals), harmless(self.shrinking)
+        self.directories = harmless(self.directories)
+        self.files, self.links = harmless(self.files), harmless(self.links)
 
     async def spare_newer_work(self, named: Collection[str], on_change: OnChange) -> None:
         """Drop the additions that would damage a repository or a database, except named ones."""
@@ -242,9 +272,15 @@ class Plan:
         except (*UNDECIDED, NoSpace):
             raise
         except NokvError as error:
-            if step.was is not None:
-                self.closed.add(id_of(step.was))
-            self._report.add(step.item, "failed", error, step.target)
+            self._fail(step, error)
+
+    def _fail(self, step: Step, error: NokvError) -> None:
+        if step.was is not None:
+            self.closed.add(id_of(step.was))
+        if isinstance(error, NotSupported):
+            existing = (above for above in _parents(step.target) if above in self.places)
+            self._incomplete.add(next(existing, step.parent))
+        self._report.add(step.item, "failed", error, step.target)
 
     async def _directory(self, step: Step, waiting: Spool[Step]) -> None:
         source, target, was, now, _ = step
@@ -322,7 +358,7 @@ class Plan:
         if stat.S_ISREG(was.mode):
             place, version = await self._past.locate(step.source)
             past = self._options._replace(at_version=version, snapshot=self._past.name)
-            await ask(self._core, past, Access(place, os.R_OK, version), object)
+            await ask(self._core, past, BodyMap(place, 0, 0, version), object)  # can it be read?
         if now is None or not await self._has_same_contents(step, was, now):
             return "contents"
         is_own = self._caller.uid in {0, now.uid}

@@ -23,6 +23,7 @@ from nokv.errors import (
     CrossesShard,
     NotADirectory,
     NotFound,
+    NotSupported,
     PermissionDenied,
     TooManyLinks,
     VersionNotPinned,
@@ -39,6 +40,7 @@ from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.reads import (
     Access,
     AttrReply,
+    BodyMap,
     GetAttr,
 )
 from nokv.types.shards import shard_of
@@ -160,10 +162,8 @@ async def _in_history(
             and file_type(attr) == FileType.REGULAR
             and (attr.generation, attr.inode) not in seen
         ):
-            with suppress(*_NOT_SHOWN):
-                await ask(
-                    core, past, Access(At(attr.view, attr.inode), os.R_OK, one.version), object
-                )
+            with suppress(*_NOT_SHOWN, NotSupported):  # its contents may be given up
+                await ask(core, past, BodyMap(At(attr.view, attr.inode), 0, 0, one.version), object)
                 seen.add((attr.generation, attr.inode))
                 found.append(_showing(attr, one.version, Holder(HolderKind.HISTORY, label)))
     return found

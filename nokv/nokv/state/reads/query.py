@@ -79,7 +79,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
-from nokv.state.tree.moment_access import MomentSource, has_still, need_contents, need_still
+from nokv.state.tree.moment_access import MomentSource, has_still, need_still
 from nokv.state.tree.permissions import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, leads_to, resolve, resolve_parent
@@ -235,8 +235,6 @@ def _access(source: Source, caller: Caller, request: Access) -> AttrReply:
         raise InvalidArgument(message)
     found = resolve(source, caller, READER, request.at)
     _need(source, found, caller, request.mask)
-    if request.mask & R:
-        need_contents(found.inode, request.at)
     cover = cover_of(source, caller) if request.mask & W else None
     if cover is not None and not cover.may_write(found.view):
         raise outside(request.at)

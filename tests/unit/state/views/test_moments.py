@@ -1,6 +1,5 @@
 """Which moments remain, what they cost, and how they end."""
 
-import os
 from itertools import pairwise
 
 import pytest
@@ -32,7 +31,7 @@ from nokv.types.moments import (
     RemovedBody,
     SetHistory,
 )
-from nokv.types.reads import Access, BodyMap, Lookup
+from nokv.types.reads import BodyMap, Lookup
 from nokv.types.trash import EmptyTrash, Trash
 
 GIB = 1 << 30
@@ -130,8 +129,7 @@ def test_a_file_without_its_contents_never_reads_as_zeros(shard):
     (version,) = shard.times("w/f")
     churn(shard)
     shard.settle()
-    for request in BodyMap(at("w/f"), 0, 1, version), Access(at("w/f"), os.R_OK, version):
-        assert shard.outcome(request) is NotSupported
+    assert shard.outcome(BodyMap(at("w/f"), 0, 1, version)) is NotSupported
     copy = Copy(at("w/f"), at("w"), b"copy", CopyMode.CREATE, 0o644, version)
     assert shard.fails(copy) is NotSupported
     assert shard.fails(CopyRange(at("w/f"), at("w/f"), 0, 0, 1, version)) is NotSupported
