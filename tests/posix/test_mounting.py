@@ -387,6 +387,21 @@ def test_links_with_paths_of_this_machine(mount: Namespace) -> None:
 
 
 @pytest.mark.mount
+def test_a_restore_takes_local_paths_and_follows_only_old_links(mount: Namespace) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/undo/d; cd $M/undo; echo old | tee d/f base > config
+        ln -s $PWD/d same; ln -s base lost; ln -s $M/undo /mnt/home
+        {nokv} snapshot create . --name undo >/dev/null
+        echo new | tee d/f > base; ln -sf base config; rm lost; cd /
+        {nokv} rollback --copy $M/undo/config /mnt/home/same /mnt/home/lost undo >/dev/null
+        cd $M/undo
+        {nokv} rollback --copy lost undo >/dev/null
+        cat config base d/f"""
+    assert mount.shell(script).split() == ["old", "new", "old"]
+
+
+@pytest.mark.mount
 def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:
     mount.shell("mkdir -p $M/team/data")
     mount.unmount()

@@ -221,17 +221,19 @@ def entrance(local: str) -> tuple[str, str]:
     """
     if top := mount_with(local):
         return top, _mount_of(Path(top)).addresses
-    here, rest, first_link = Path("/"), list(Path(local).parts[1:]), ""
-    for _ in range(SYMLINK_HOPS_MAX):
-        while rest and not _mount_of(here).top and not os.path.islink(here):  # noqa: PTH114 - never raises
-            here = here / rest.pop(0)
+    here, rest, first_link, hops = Path("/"), list(Path(local).parts[1:]), "", 0
+    while hops <= SYMLINK_HOPS_MAX:
         if (mount := _mount_of(here)).top:
             return (first_link, mount.addresses) if first_link else ("", "")
-        if not os.path.islink(here):  # noqa: PTH114 - never raises
-            break
-        first_link = first_link or str(here)
-        target = Path(os.path.normpath(here.parent / here.readlink()))
-        here, rest = Path("/"), [*target.parts[1:], *rest]
+        try:
+            target = Path(os.path.normpath(here.parent / here.readlink()))
+        except OSError as error:
+            if error.errno != errno.EINVAL or not rest:  # EINVAL: it is no link
+                break
+            here, rest = here / rest[0], rest[1:]
+        else:
+            first_link, hops = first_link or str(here), hops + 1
+            here, rest = Path("/"), [*target.parts[1:], *rest]
     return "", ""
 
 

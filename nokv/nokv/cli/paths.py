@@ -251,14 +251,12 @@ async def _if_local(
         is_local[entrance] = not await _is_or_was(fs, entrance)
         if is_local[entrance]:
             mount_paths.await_entrance(options, entrance)
-    if not is_local.get(entrance):
-        return path
-    place = mount_paths.find(entrance + "/") if os.path.isdir(entrance) else None  # noqa: ASYNC240, PTH112
-    own = (await fs.core.router.find_leader(options.timeout)).hello.cluster
-    if place is not None and place.cluster_id != own:
-        hint = f"add --cluster {quoted(addresses)}"
-        raise UsageError(f"{path} is in a mount of another cluster", hint=hint)
-    return _in_mount(options, path, role, mount_paths.find)
+            place = mount_paths.find(entrance)
+            own = (await fs.core.router.find_leader(options.timeout)).hello.cluster
+            if place is not None and place.cluster_id != own:
+                hint = f"add --cluster {quoted(addresses)}"
+                raise UsageError(f"{path} is in a mount of another cluster", hint=hint)
+    return _in_mount(options, path, role, mount_paths.find) if is_local.get(entrance) else path
 
 
 async def _is_or_was(fs: AsyncClient, path: str) -> bool:

@@ -29,7 +29,8 @@ class _UnconfirmedError(Exception):
 
 def run_restore(options: argparse.Namespace) -> int:
     """Run a restore. After a question it plans again, because the tree may have changed."""
-    role = RESTORE.but(matches=False)  # a pattern would miss the removed names
+    # A pattern would match the present names, and miss the removed ones.
+    role = RESTORE.but(matches=False, changes=not options.dry_run)
     options.paths, options.confirmed = [role(path) for path in options.paths], None
     while True:
         try:

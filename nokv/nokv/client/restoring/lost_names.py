@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Final
@@ -40,7 +40,6 @@ class LostNames:
         self._past, self._live = past_of(core, options, at), ReadHandle(core, options)
         self._changed: set[int] = set()
         """The directories with other changes below them."""
-        self._removed: list[str] = []
         self._journals: dict[str, set[str]] = {}
         self._is_quiet: dict[str, bool] = {}
         self._is_repository: dict[str, bool] = {}
@@ -51,7 +50,6 @@ class LostNames:
         for change in feed.changes:
             if change.cursor > version and (change.kind != "remove" or change.cursor not in own):
                 self._changed.update(change.event.chain, change.event.to_chain)
-        self._removed = [one.path for one in removal if one.path]
         with suppress(*_NOT_SHOWN):
             await self._past.stat(self._top)  # the handle then starts its lookups there
 
@@ -166,9 +164,15 @@ class LostNames:
         They then differ from this state, so a restore completes them only if it names them.
         """
         found: list[str] = []
-        for path in self._removed:
-            if path.endswith(".git") and any(is_within(path, one) for one in begun):
-                with suppress(*_NOT_SHOWN):
-                    if await self._past.is_dir(path):
-                        found.append(path)
+        for path in begun:
+            with suppress(*_NOT_SHOWN):
+                is_tree = is_directory(await self._past.lstat(path))
+                if is_tree and (await self._past.usage(path)).entries <= SEARCHED_MAX:
+                    found += [one async for one in self._repositories_in(path)]
         return found
+
+    async def _repositories_in(self, path: str) -> AsyncIterator[str]:
+        async for directory, directories, others in self._past.walk(path):
+            names = {entry.name for entry in directories + others}
+            if newer_work.is_repository(directory, names & newer_work.REPOSITORY_NAMES):
+                yield directory

@@ -16,7 +16,7 @@ from nokv.client.readonly import SnapshotView
 from nokv.client.restoring.apply import Restorer
 from nokv.client.restoring.links import need_same_way, path_in
 from nokv.client.restoring.listing import OnChange, OnMixed
-from nokv.client.restoring.plan import Plan, Step, id_of, is_directory
+from nokv.client.restoring.plan import PARALLEL, Plan, Step, id_of, is_directory
 from nokv.client.restoring.recent_writes import OnRecent, report_recent
 from nokv.client.restoring.results import Restored
 from nokv.client.trees.namespace_target import Writer
@@ -24,6 +24,7 @@ from nokv.client.trees.outcomes import Report
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.clones_workspaces import clone_to, view_at
 from nokv.client.versions.stored_imports import StoredImports
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import CrossesShard, NotFound, PermissionDenied, VersionNotPinned
 from nokv.types.values import Attr
 
@@ -66,6 +67,7 @@ async def restore(
         for top in tops
         if top.now is not None and not only_missing
     }
+    overwritten = {path for path in overwritten if _is_outermost(path, overwritten)}
     if listeners.on_recent is not None:
         for path in sorted(overwritten):
             trashed = (id_of(step.now) for step in plan.replacements() if step.now is not None)
@@ -88,19 +90,28 @@ async def _tops(
 ) -> list[Step]:
     """Return the steps of the paths, without those that lie below others."""
     named, tops = set(paths), list[Step]()
-    for path in sorted(named):
+
+    async def find(path: str) -> None:
         split(path)  # refuses the root
-        shown = await past.top()
         source = path if is_time(past.name) else await path_in(fs, await past.info(), path)
         if source is None:
-            hint = f"it has the directory {shown}"
+            hint = f"it has the directory {await past.top()}"
             raise NotFound(f"{past.name} does not have {path}", hint=hint)
         was = await past.lstat(source)
-        if named.isdisjoint(map(str, PurePosixPath(path).parents)):
+        if _is_outermost(path, named):
             tops.append(await _step(fs, options, past, source, path, was))
+
+    ordered = sorted(named)
+    await in_parallel(ordered[:1], find, 1)  # it selects the state that the others share
+    await in_parallel(ordered[1:], find, PARALLEL)
+    tops.sort(key=lambda top: (top.parent, top.target))
     for directory in {top.parent for top in tops}:
         await need_same_way(fs, past, directory)
     return tops
+
+
+def _is_outermost(path: str, paths: set[str]) -> bool:
+    return paths.isdisjoint(map(str, PurePosixPath(path).parents))
 
 
 async def _clone(fs: Writer, options: Options, past: SnapshotView, top: Step) -> Restored | None:

@@ -27,9 +27,11 @@ from nokv.client.paths import (
     AnyPath,
     components,
     decode_name,
+    join,
     relative,
 )
-from nokv.client.reads import Part
+from nokv.client.reads import Part, ReadHandle
+from nokv.client.restoring.links import is_link, is_unchanged
 from nokv.client.versions.history_view import past_of
 from nokv.errors import (
     InvalidArgument,
@@ -162,7 +164,16 @@ class Comparison(Part):
         past = past_of(self._core, self._options, at)
         top, version = await past.locate(path)
         then = _Side(structs.replace(top, path=top.path + below), version, past.name)
-        return then, await self._side(path, below)
+        now, live = await self._side(path, below), ReadHandle(self._core, self._options)
+        name = decode_name(join(now.at.path))
+        if (
+            below
+            and await is_link(live, name)
+            and not await is_unchanged(live, past, name, is_last=True)
+        ):
+            then = then._replace(at=structs.replace(then.at, follow=False))
+            now = now._replace(at=structs.replace(now.at, follow=False))
+        return then, now
 
     def _reading(self, *sides: _Side) -> AbstractAsyncContextManager[None]:
         snapshots = [(side.snapshot, side.version) for side in sides]

@@ -213,6 +213,7 @@ async def test_nothing_is_restored_through_a_new_link(at):
             await fs.revert("/t/a.csv", (await fs.at(at).stat("/t/a.csv")).generation)
         assert (await fs.timeline("/t/a.csv")).suggested.size_bytes == 3
         assert await fs.read("/t/other/x") == b"new"
+        assert "x" not in {one.path async for one in fs.diff(t.at, "/t", "d") if one.kind == "M"}
 
 
 @in_loop
