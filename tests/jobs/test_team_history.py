@@ -2,6 +2,8 @@
 
 Alice removes a tree, and follows the advice of `nokv history`. Bob overwrites a file, and has only
 the mount. Carol's job keeps writing. Local copies give the expected bytes.
+
+In a second job, Alice has five accidents beside a colleague who uses git and SQLite, and a trainer.
 """
 
 import asyncio
@@ -74,6 +76,16 @@ async def stop_clock(cluster):
     async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
         await moments.set_history(fs.core, is_on=True, minute_s=3600)
     await asyncio.sleep(HOUR_S)
+
+
+async def keep_only_recorded_states(cluster):
+    async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await moments.set_history(fs.core, is_on=True, minute_s=3600)
+
+
+async def record(cluster):
+    async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await moments.record_now(fs.core)
 
 
 def has_canary(cluster):
@@ -152,3 +164,71 @@ def test_users_get_their_files_back_alone(tmp_path, check_log):
         run(a, "alice", "diff -r --no-dereference /mnt/local/thesis alice/thesis")
         assert run(b, "alice", listing) == before
         assert run(a, "bob", "sha256sum < bob/results") == b.shell("sha256sum < /mnt/local/results")
+
+
+GIT = "git -C code -c user.name=b -c user.email=b@example.com"
+SQLITE = """import sqlite3, sys
+db = sqlite3.connect("sweep/db", isolation_level=None)
+db.execute("pragma journal_mode = wal")
+db.execute("create table if not exists t(i)")
+for line in sys.stdin:
+    db.execute("insert into t values(1)")
+    print(*db.execute("select count(*) from t").fetchone(), flush=True)
+db.close()"""
+OWN_FILES = """mkdir -p paper/plots data tables
+    seq 5000 > results; echo precious > config; echo 0 > base
+    for n in 1 2 3; do seq $n 999 | tee "$n *.csv" paper/plots/$n tables/$n.tsv > paper/$n.tex; done
+    echo dash > ./-rf.csv; echo latin > "$(printf 'caf\\351.csv')"; echo keep > tables/keep"""
+ACCIDENTS = (
+    ("rm ./*.csv", "."),
+    ("rm -rf paper", "$PWD/paper"),
+    ("echo header > results", "results"),
+    ("ln -sf base config", "config"),
+    ("rm tables/*.tsv", "$PWD"),
+)
+CONTENTS = "find . -printf '%y %m %p\\n' -type f -exec sha256sum {} + | sort"
+CHECKPOINT_BYTES = 4 << 20
+
+
+def test_an_undo_leaves_the_work_of_colleagues_alone(tmp_path, check_log):
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster.start(1, settings=SETTINGS, history=True))
+        fs = stack.enter_context(nokv.connect_sync(cluster.addresses, token=cluster.folder.token))
+        fs.workspaces.create("/team")
+        fs.chown("/team", 0, TEAM)
+        fs.chmod("/team", 0o2775)
+        machine = stack.enter_context(Namespace(cluster.addresses, tmp_path))
+        check_log(machine.log)
+        machine.set_variable("TEAM", f"{machine.directory}/team")
+        machine.shell("mkdir -m 777 /mnt/local")
+        machine.mount()
+        stack.callback(machine.unmount)
+        asyncio.run(keep_only_recorded_states(cluster))
+        run(machine, "alice", OWN_FILES)
+        run(machine, "bob", f"mkdir sweep; git init -q --template= code; {GIT} config gc.auto 0")
+        run(machine, "carol", "mkdir checkpoints; touch checkpoints/0")
+
+        for step, (accident, asked) in enumerate(ACCIDENTS, 1):
+            # The state has a journal, a loose ref, shards and a checkpoint that must not return.
+            run(machine, "bob", f"{GIT} commit -q --allow-empty -m 1; seq 9 | split -l3 - data/s")
+            database = command("bob", f"/usr/bin/python3 -c {shlex.quote(SQLITE)}")
+            with machine.start(*database, stdin=PIPE, stdout=PIPE) as job:
+                print(file=job.stdin, flush=True)
+                assert job.stdout.readline() == f"{2 * step - 1}\n"
+                run(machine, "bob", "sync sweep/db-wal")
+                asyncio.run(record(cluster))
+                assert job.communicate("\n")[0] == f"{2 * step}\n"
+            run(machine, "bob", f"{GIT} commit -q --allow-empty -m 2; {GIT} gc -q")
+            run(machine, "bob", f"cat data/s* > data/part-{step}; rm data/s*")
+            write = f"head -c {CHECKPOINT_BYTES} /dev/urandom > checkpoints/{step}"
+            run(machine, "carol", f"{write}; rm checkpoints/{step - 1}")
+            run(machine, "alice", f"echo {step} > base")
+            before = run(machine, "alice", f"({CONTENTS}) | cat -v")
+
+            run(machine, "alice", accident)
+            asyncio.run(record(cluster))
+            advice = run(machine, "alice", f"nokv history {asked} 2>&1")
+            pasted = re.search(r"nokv rollback .*", advice)[0]
+            script = f'nokv() {{ {shlex.join(NOKV)} "$@"; }}; {pasted}'
+            run(machine, "alice", f"bash -ec {shlex.quote(script)}")
+            assert run(machine, "alice", f"({CONTENTS}) | cat -v") == before, advice
