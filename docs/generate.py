@@ -207,6 +207,7 @@ VALUES: tuple[type[Any], ...] = (
     ),
     *(client.Outcome, client.MergeResult, client.Conflict, client.GitRepository, client.GitCommit),
     *(client.Timeline, client.PathState, client.Restored, client.RecentWrites),
+    *(client.Listed, client.Losses, client.Removal, client.Restore),
     *(client.Draft, client.Held),
     *(client.ExportResult, client.Exported, client.Fetched),
     *(client.Space, client.Retainer),
