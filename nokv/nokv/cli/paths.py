@@ -25,7 +25,7 @@ from nokv.errors import NokvError, NotFound, ReadOnly, UsageError, quoted
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.client.reads import OnError, ReadHandle
-    from nokv.client.restoring.links import MayFollow
+    from nokv.client.versions.links import MayFollow
 
 
 @dataclass(frozen=True)
@@ -277,7 +277,7 @@ async def follow_links(
     fs: AsyncClient, options: argparse.Namespace, path: str, may_follow: MayFollow
 ) -> tuple[str, bool]:
     """Return what `links.follow` does. In a mount, an absolute target is a local path."""
-    from nokv.client.restoring import links
+    from nokv.client.versions import links
 
     def translate(target: str) -> str:
         if path not in options.from_mounts:

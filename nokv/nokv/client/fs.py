@@ -14,6 +14,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Self, TypeVar, cast
 
@@ -92,6 +93,7 @@ from nokv.client.versions.clones_workspaces import (
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.file_history import Generation, history
 from nokv.client.versions.history_view import past_of
+from nokv.client.versions.links import need_same_way
 from nokv.client.versions.log_lineage import Lineage, Log, Logs
 from nokv.client.versions.merging import merger
 from nokv.client.versions.merging.merger import Directory, Wishes
@@ -917,7 +919,8 @@ class AsyncClient(ReadHandle):
         if past is not None:
             await past.top()  # raise once if it is missing
         with reporting(on_outcome) as report:
-            tree = CopyTree(past or self, past.name if past else None, self, rules, report)
+            check = None if past is None else partial(need_same_way, self, past)
+            tree = CopyTree(past or self, past.name if past else None, self, rules, report, check)
             async with past.held() if past else nullcontext():
                 await tree.run(texts(sources), texts(target)[0], on_start, preserve=preserve)
 
@@ -1420,6 +1423,8 @@ class AsyncClient(ReadHandle):
         from nokv.client.restoring.restore import Listeners, restore
 
         paths = path if isinstance(path, list | tuple) else [cast("AnyPath", path)]
+        if not paths:
+            raise InvalidArgument("restore: path is an empty list", hint="give at least one path")
         targets, past = [decode_name(plain_path(one)) for one in paths], self.at(at)
         with reporting(on_outcome) as report:
             listeners = Listeners(report, on_change or (lambda *_: None), on_mixed, on_recent)

@@ -86,7 +86,7 @@ async def _prepare_time(
     fs: AsyncClient, options: argparse.Namespace, time_side: str, path_side: str
 ) -> None:
     """Fix the time of one side, and let the other side be a directory."""
-    from nokv.client.restoring.links import is_link, is_unchanged
+    from nokv.client.versions.links import is_link, is_unchanged
 
     at = fs.at(getattr(options, time_side)).name
     may_follow = partial(is_unchanged, fs, fs.at(at))

@@ -200,7 +200,7 @@ def add_revert(parser: argparse.ArgumentParser) -> None:
 
 
 async def _revert(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.restoring.links import is_unchanged
+    from nokv.client.versions.links import is_unchanged
     from nokv.watchers import replacing
 
     async def may_follow(link: str, is_last: bool) -> bool:  # noqa: FBT001 - a MayFollow

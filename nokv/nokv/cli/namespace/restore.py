@@ -16,7 +16,7 @@ from nokv.cli.connection import with_client
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace.outcomes import Failures
 from nokv.cli.paths import RESTORE, follow_links
-from nokv.errors import InvalidArgument, SnapshotGone, quoted
+from nokv.errors import InvalidArgument, SnapshotGone, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.client import Listed, RecentWrites, Restored
@@ -27,11 +27,13 @@ class _UnconfirmedError(Exception):
     """Stops a restore before its first change, to ask the user."""
 
 
-def run_restore(options: argparse.Namespace) -> int:
+def run_restore(options: argparse.Namespace, paths: Sequence[str]) -> int:
     """Run a restore. After a question it plans again, because the tree may have changed."""
     # A pattern would match the present names, and miss the removed ones.
     role = RESTORE.but(matches=False, changes=not options.dry_run)
-    options.paths, options.confirmed = [role(path) for path in options.paths], None
+    if not all(paths):  # as from an unset variable
+        raise UsageError("a path is empty")
+    options.paths, options.confirmed = [role(path) for path in paths], None
     while True:
         try:
             return with_client(_restore, only_reads=options.dry_run)(options)
@@ -99,7 +101,7 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
 async def _resolve(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Fix the time, and follow the unchanged links of a mount. Return the time of the state."""
     from nokv.client.paths import components
-    from nokv.client.restoring.links import is_original
+    from nokv.client.versions.links import is_original
     from nokv.times import moment_ns
 
     options.at_fixed = getattr(options, "at_fixed", "") or fs.at(options.snapshot).name

@@ -33,12 +33,13 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
         " when the snapshot was made; to change them, use `nokv quota set`."
     )
     text = "the directory to restore; with --copy any number of files and directories"
-    add_path(parser, "paths", RESTORE.but(keeps_links=False), text, "+")
+    add_path(parser, "path", RESTORE.but(keeps_links=False), text, metavar="PATH...")
     parser.add_argument(
         "snapshot",
         metavar="SNAPSHOT",
         help="a snapshot of this directory; with --copy also a time, such as @14:05 or @20m",
     )
+    parser.add_argument("more", nargs="*", default=[], help=argparse.SUPPRESS)  # after two words
     parser.add_argument(
         "--ttl", "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
         help="how long to keep the replaced state, as an automatic snapshot (default: 7d)",
@@ -59,23 +60,25 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_rollback(options: argparse.Namespace) -> int:
+    paths: list[str] = [str(options.path), options.snapshot, *options.more]
+    options.snapshot = paths.pop()
     is_time = options.snapshot.startswith("@")
     if "/" in options.snapshot and not is_time:
         message = f"{options.snapshot} is a path, not the name of a snapshot"
         raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
     if options.copy or options.missing:
-        return run_restore(options)
+        del options.path
+        return run_restore(options, paths)
     for is_refused, what in (
         (is_time, "to a time"),
-        (len(options.paths) > 1, "of several paths"),
+        (len(paths) > 1, "of several paths"),
         (options.dry_run, "with --dry-run"),
     ):
         if is_refused:
             flags = ("--copy", "--dry-run") if options.dry_run else ("--copy",)
-            paths = [f"./{one}" if one.startswith("-") else one for one in options.paths]
+            paths = [f"./{one}" if one.startswith("-") else one for one in paths]
             again = output.command(options, "rollback", *flags, *paths, options.snapshot)
             raise UsageError(f"a rollback {what} needs --copy or --missing", hint=again)
-    options.path = options.paths.pop()
     return with_client(explaining_links(_rollback))(options)
 
 
@@ -132,7 +135,7 @@ def _rights(attr: Attr) -> str:
 
 async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
     """Return how to restore what a rollback refuses: a part of the snapshot, or a removed path."""
-    from nokv.client.restoring.links import path_in
+    from nokv.client.versions.links import path_in
 
     path, snapshot, past = options.path.rstrip("/"), options.snapshot, fs.at(options.snapshot)
     shown = await past.info()

@@ -14,7 +14,6 @@ from nokv.client.cluster.options import Options
 from nokv.client.paths import at, split
 from nokv.client.readonly import SnapshotView
 from nokv.client.restoring.apply import Restorer
-from nokv.client.restoring.links import need_same_way, path_in
 from nokv.client.restoring.listing import OnChange, OnMixed
 from nokv.client.restoring.plan import PARALLEL, Plan, Step, id_of, is_directory
 from nokv.client.restoring.recent_writes import OnRecent, report_recent
@@ -23,6 +22,7 @@ from nokv.client.trees.namespace_target import Writer
 from nokv.client.trees.outcomes import Report
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.clones_workspaces import clone_to, view_at
+from nokv.client.versions.links import need_same_way, path_in
 from nokv.client.versions.stored_imports import StoredImports
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import CrossesShard, NotFound, PermissionDenied, VersionNotPinned

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+import stat
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -14,8 +15,6 @@ from nokv.client.files.publish_plan import BATCH_LEVELS
 from nokv.client.files.umask import umask_in
 from nokv.client.paths import at as address
 from nokv.client.paths import encode_name
-from nokv.client.readonly import SnapshotView
-from nokv.client.restoring.links import need_same_way
 from nokv.client.trees.attributes import attributes_of, copy_attributes
 from nokv.client.trees.namespace_target import PARALLEL, IntoNamespace, Writer
 from nokv.client.trees.outcomes import UNDECIDED, Item, Report, item_list
@@ -39,10 +38,17 @@ class CopyTree(IntoNamespace):
     directory_hint = Remedy.RECURSE_OR_CLONE
 
     def __init__(
-        self, shown: Lister, snapshot: str | None, fs: Writer, rules: Rules, report: Report
+        self,
+        shown: Lister,
+        snapshot: str | None,
+        fs: Writer,
+        rules: Rules,
+        report: Report,
+        need_same_way: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        """`need_same_way` raises if a path leads through a link that the snapshot did not have."""
         super().__init__(shown, fs, rules, report)
-        self._shown, self._snapshot = shown, snapshot
+        self._shown, self._snapshot, self._need_same_way = shown, snapshot, need_same_way
         self._made = item_list()
         """Directories and links that are copied already, each after its directory."""
         self._umask = "", 0
@@ -51,10 +57,10 @@ class CopyTree(IntoNamespace):
     async def _named(self, source: str, target: str, *, is_part: bool) -> Item:
         """Refuse to bring a name back through a link that has replaced it, or a name above it."""
         is_in_place = posixpath.normpath(source) == posixpath.normpath(target)
-        if is_in_place and isinstance(self._shown, SnapshotView):
-            is_link = self.rules.keep_links and await self._shown.is_symlink(source)
+        if is_in_place and self._need_same_way is not None:
+            is_link = self.rules.keep_links and stat.S_ISLNK((await self._shown.lstat(source)).mode)
             way = posixpath.dirname(target) if is_link else target  # a link replaces a link
-            await need_same_way(self.fs, self._shown, way)
+            await self._need_same_way(way)
         return await super()._named(source, target, is_part=is_part)
 
     async def run(

@@ -31,8 +31,8 @@ from nokv.client.paths import (
     relative,
 )
 from nokv.client.reads import Part, ReadHandle
-from nokv.client.restoring.links import is_link, is_unchanged
 from nokv.client.versions.history_view import past_of
+from nokv.client.versions.links import is_link, is_unchanged
 from nokv.errors import (
     InvalidArgument,
     NotADirectory,

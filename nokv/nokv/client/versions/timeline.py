@@ -15,8 +15,8 @@ from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
 from nokv.client.paths import AnyPath, at, encode_name, shown_path
 from nokv.client.reads import ReadHandle
-from nokv.client.restoring.links import is_link
 from nokv.client.trees.walk import look_up
+from nokv.client.versions.links import is_link
 from nokv.client.versions.moments import list_moments
 from nokv.errors import CrossesShard, PermissionDenied, VersionNotPinned
 from nokv.paging import Pages
