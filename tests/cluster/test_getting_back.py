@@ -8,7 +8,8 @@ import pytest
 
 from nokv import connect, connect_sync
 from nokv.cli.main import main
-from nokv.client.versions import moments
+from nokv.client.restoring import losses
+from nokv.client.versions import moments, removals
 from nokv.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.more
@@ -119,3 +120,20 @@ def test_one_time_covers_all_shards(cluster, root, run):
     run("rm", "/both/near")
     run("rollback", "--copy", "/both", at, code=1)
     assert root.listdir("/both") == ["near"]
+
+
+@pytest.mark.parametrize("changes_max", [0, 2])
+def test_beyond_the_events_the_suggestion_changes_nothing(
+    cluster, root, run, monkeypatch, changes_max
+):
+    top = f"/beyond-{changes_max}"
+    root.publish(top, {"a": b"a", "b": b"b", "c": b"c"})
+    record(cluster)
+    root.unlink(f"{top}/a")
+    record(cluster)
+    root.unlink(f"{top}/b")
+    monkeypatch.setattr(removals, "CHANGES_MAX", changes_max)
+    monkeypatch.setattr(losses, "COMMAND_BYTES_MAX", 0)
+    words = shlex.split(run("history", top).rpartition(": nokv ")[2])
+    assert f"{top}/b" in run(*words)
+    assert root.listdir(top) == ["c"]

@@ -105,6 +105,12 @@ def _advice(options: argparse.Namespace, found: Timeline, losses: Losses) -> str
     if losses.restores:
         commands = _adding(options, losses.restores, "--dry-run")
         return f"to see what another user has removed: {commands}"
+    if losses.suggested is not None and present == FileType.DIRECTORY and path != "/":
+        # The sizes of the states can hide a removal, if others have added files.
+        earlier = [one for one in found.states[:-1] if one.wall_ns < losses.suggested.wall_ns]
+        if earlier and not found.is_removal:
+            command = _adding(options, [((path,), earlier[-1].at)], "--dry-run")
+            return f"to see what a restore would add: {command}"
     if found.suggested is None or not path.strip("/"):
         at = (found.suggested or found.states[-2]).at
         return f"to see what has changed: {output.command(options, 'diff', at, path)}"
