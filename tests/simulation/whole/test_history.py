@@ -252,6 +252,21 @@ async def a_new_stream_replaces_the_old_one_only_when_it_can(scene):
     assert not scene.leader.service.counters()["backup_failing"]
 
 
+async def a_leader_that_hands_over_before_its_first_image_ends_its_warning(scene):
+    former, put = scene.leader, scene.store.put
+    scene.deny_streams()
+    await set_switch(scene.fs.core, is_on=True)
+    await scene.fs.write_bytes("/a", BODY)
+    await asyncio.sleep(5)
+    former.group.transfer(None, lambda _: None)
+    await asyncio.sleep(15)
+    scene.store.put = put
+    await asyncio.sleep(120)
+    assert scene.leader is not former
+    assert await scene.has_all()
+    assert not former.service.status().warning
+
+
 async def a_hanging_request_is_sent_again(scene):
     async def hang(*_):
         del scene.store.put
@@ -295,6 +310,7 @@ async def an_idle_shard_with_a_forgotten_restore_costs_less_than_two_dollars(sce
         an_image_is_read_although_many_segments_follow_it,
         an_archived_image_is_replaced_and_remains,
         a_new_stream_replaces_the_old_one_only_when_it_can,
+        a_leader_that_hands_over_before_its_first_image_ends_its_warning,
         a_hanging_request_is_sent_again,
         an_idle_shard_with_a_forgotten_restore_costs_less_than_two_dollars,
     ],

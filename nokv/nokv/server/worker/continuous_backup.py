@@ -283,11 +283,14 @@ class Shipper:
             return
         folder = (await twice_if_late(self._announce, LATE_S)).folder(self._shard)
         if self._switch.is_on:
-            self._listing = listing = await self._list(folder, is_whole=False)
-            self._shipped = end.last if (end := listing.end()) else 0
-            chain = listing.chain(listing.images[-1].last) if end else []
-            self._replay_s = sum(SEGMENT_S + one.size_bytes / REPLAY_BYTES_PER_S for one in chain)
+            await self._find_end(folder)
         self._folder = folder
+
+    async def _find_end(self, folder: str) -> None:
+        self._listing = listing = await self._list(folder, is_whole=False)
+        self._shipped = end.last if (end := listing.end()) else 0
+        chain = listing.chain(listing.images[-1].last) if end else []
+        self._replay_s = sum(SEGMENT_S + one.size_bytes / REPLAY_BYTES_PER_S for one in chain)
 
     async def _list(self, folder: str, *, is_whole: bool) -> Listing:
         if is_whole:
@@ -350,7 +353,12 @@ class Shipper:
                 continue
             if self._imaging is None:
                 await asyncio.sleep(self._rested_s - self._now_s())
-                self._begin_image(await self._open_image())
+                try:
+                    self._begin_image(await self._open_image())
+                except NokvError:
+                    # A former leader gets no image, but its successor may have stored one by now.
+                    await self._find_end(self._folder)
+                    raise
             await self._end_image()
 
     async def _put_segment(self) -> bool:
