@@ -156,7 +156,9 @@ def _root(text: str) -> str:
 
 
 def _start_logging() -> None:
-    logging.basicConfig(format=output.LOG_FORMAT)
+    from nokv.log_lines import line_handler
+
+    logging.basicConfig(handlers=[line_handler()])
     logging.getLogger("nokv.csi").setLevel(logging.INFO)
 
 

@@ -100,6 +100,8 @@ class Stats(Struct, kw_only=True):
     """How long the session remains valid if no node answers any more; 0: no session."""
     nodes: dict[str, bool]
     """Whether each node of the cluster is connected."""
+    refusal: str = ""
+    """Why the cluster has locked this mount out; empty if it has not."""
     store_attempts: int
     store_failures: int
     store_error: str

@@ -189,3 +189,18 @@ def test_a_gateway_reports_the_expiry_of_its_certificate(cluster):
             assert round((float(end_s.split()[0]) - time.time()) / 86_400) == 2
         finally:
             gateway.terminate()
+
+
+def test_commands_on_a_compute_node_connect_like_its_mounts(cluster, capfd, tmp_path, monkeypatch):
+    (settings := tmp_path / "etc").mkdir()
+    monkeypatch.setattr(deployed, "NODE_CONFIG", settings / "node.toml")
+    variables = cluster.folder.environment | {"NOKV_CLUSTER": cluster.addresses}
+    lines = (f"{name}={value}\n" for name, value in variables.items())
+    (settings / "environment").write_text("".join(lines))
+    for command, code in (
+        ("locks /", 0),
+        (f"ls / --cluster {cluster.addresses}", 0),
+        ("status --clients", 2),
+    ):
+        with mock.patch.dict(os.environ):
+            assert nokv(capfd, *command.split()).code == code

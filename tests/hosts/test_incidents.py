@@ -125,7 +125,9 @@ def test_a_client_forgets_a_lock(network):
         compute.run(f"timeout 60 sh -c 'until [ -e /srv/{path} ]; do sleep 0.1; done'")
         until(lambda: "holds" not in locks(), "the waiter has released the lock")
     assert compute.attempt("touch /mnt/other/evicted").returncode
-    compute.run("systemctl stop evict; systemctl restart nokv-mount@mnt-other")
+    assert "evicted" in checks.stats(compute, "/mnt/other")["refusal"]
+    compute.run(first_failure(compute)["advice"].rpartition("programs: ")[2])
+    compute.run("touch /mnt/other/mounted-again; systemctl stop evict")
 
 
 def test_a_user_removes_files(network):
@@ -134,8 +136,9 @@ def test_a_user_removes_files(network):
     earlier = "nokv stat --at @0s /runs/results/table"
     until(lambda: network.nodes[0].attempt(earlier).returncode == 0, "the history has the file")
     compute.run("runuser -u alice rm /mnt/other/results/table")
-    history = network.nodes[0].run("nokv history /runs/results")
-    assert "uid 2001 on gpu1" in history
+    assert "uid 2001 on gpu1" in network.nodes[0].run("nokv history /runs/results")
+    for command in "nokv history /runs/results", "cd /mnt/ai; nokv history results":
+        assert "uid 2001 on gpu1" in compute.run(command)
 
 
 def test_the_bucket_refuses_writes(network):

@@ -12,10 +12,10 @@ import socket
 import sys
 
 from nokv.errors import NokvError
+from nokv.log_lines import line_handler
 from nokv_fuse.handover.ledger import Ledger
 from nokv_fuse.process import event_loop
 from nokv_fuse.process.keeper_channel import KeeperChannel
-from nokv_fuse.process.serve import LOG_FORMAT
 from nokv_fuse.process.startup_checks import avoid_imports
 from nokv_fuse.process.takeover import take_over
 
@@ -25,7 +25,7 @@ def main() -> int:
     directory = sys.argv[1]
     channel, errors, connection, *files = map(int, sys.argv[2:7])
     keeper = KeeperChannel(socket.socket(fileno=channel), directory)
-    logging.basicConfig(format=LOG_FORMAT)
+    logging.basicConfig(handlers=[line_handler()])
     avoid_imports(directory)
     keeper.send("started")
     try:

@@ -74,6 +74,7 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
             open_files=len(self.table.handles),
             session_s=core.session_now.left_s if core.session_now is not None else 0.0,
             nodes={node.address: node.live is not None for node in core.router.nodes},
+            refusal=refusal.message if (refusal := core.router.credential.refusal) else "",
             store_attempts=core.storage.outcomes.attempts,
             store_failures=core.storage.outcomes.failures,
             store_error=core.storage.outcomes.error,

@@ -58,7 +58,6 @@ from nokv_fuse.writeback.workspace import check_workspace
 if TYPE_CHECKING:
     from nokv_fuse.bindings.pyfuse import Pyfuse
 
-LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 LISTEN_PAUSE_S: Final = 0.5
 NOT_OPEN: Final = "some users may not read this snapshot, so each open asks the cluster"
 READ_ONLY_KEYS: Final = "the object store refuses writes with these keys, so most writes will fail"

@@ -24,6 +24,7 @@ from msgspec import msgpack
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
 from nokv.default_cache import is_suitable
 from nokv.errors import ObjectMissing
+from nokv.log_lines import line_handler
 from nokv.objects.cache.disk import QUEUE_BYTES, CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
 from nokv.objects.cache.shared_settings import SharedCounts, find_shared
@@ -238,6 +239,7 @@ async def _main(server: socket.socket) -> None:
 
 if __name__ == "__main__":
     set_parent_death_signal(signal.SIGKILL)
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: a reader: %(message)s")
+    handler = line_handler("%(asctime)s %(levelname)s %(name)s: a reader: %(message)s")
+    logging.basicConfig(handlers=[handler])
     reuse_blocks()
     uvloop.run(_main(socket.socket(fileno=int(sys.argv[2]))))

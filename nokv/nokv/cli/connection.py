@@ -56,7 +56,7 @@ def find_cluster(options: argparse.Namespace, *, with_members: bool = False) -> 
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the present
     mount, the cluster started by `nokv up`, for a command with --config the node of ./node.toml,
-    this machine's node, and the mount of an absolute path.
+    this machine's node, the mount of an absolute path, and the variables of this machine's mounts.
     The process then uses that node's certificate: see `use_certificate`.
     `with_members`: if that node is stopped, add the other members.
 
@@ -84,10 +84,12 @@ def find_cluster(options: argparse.Namespace, *, with_members: bool = False) -> 
             return cluster_around(config) if with_members else (config.rpc.address, "")
     if named:
         _refuse_stopped(named)
-        return named, getattr(options, "cluster_id", "")
-    if (mounted := getattr(options, "mounted_cluster", "")) and default_cluster.find() is None:
-        options.cluster = mounted
-        return mounted, ""
+        return deployed.use_mounts_certificate(options, named), getattr(options, "cluster_id", "")
+    if default_cluster.find() is None:
+        mounted = getattr(options, "mounted_cluster", "")
+        if mounted := deployed.use_mounts_certificate(options, mounted):
+            options.cluster = mounted
+            return mounted, ""
     local = default_cluster.find_running()
     return local.addresses, local.cluster_id
 
@@ -245,6 +247,9 @@ def admin_secret(options: argparse.Namespace) -> str:
         given = "" if options.config else token_from_environment()
         if given and not is_scoped(given.encode()):
             return given
+    is_elsewhere = options.config or OWN_CONFIG.exists() or default_cluster.find()
+    if deployed.is_compute_node() and not is_elsewhere:
+        raise ConfigError("this command needs the admin secret", hint="run it as root on a node")
     from nokv.server.config import load
 
     if not (options.config or OWN_CONFIG.exists()):
@@ -324,12 +329,12 @@ def show_waiting(*, always: bool = False) -> None:
     """
     import logging
 
-    warnings = logging.StreamHandler()
-    warnings.setFormatter(logging.Formatter("nokv: warning: %(message)s"))
+    from nokv.log_lines import line_handler
+
+    warnings = line_handler("nokv: warning: %(message)s")
     warnings.setLevel(logging.WARNING)
     logging.lastResort = warnings
-    log, shown = logging.getLogger("nokv.client.waiting"), logging.StreamHandler()
-    shown.setFormatter(logging.Formatter("nokv: %(message)s"))
+    log, shown = logging.getLogger("nokv.client.waiting"), line_handler("nokv: %(message)s")
     is_shown = always or sys.stderr.isatty()
     log.handlers, log.propagate = [shown] if is_shown else [], not is_shown
     log.setLevel(logging.INFO if is_shown else logging.NOTSET)

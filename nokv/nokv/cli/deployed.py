@@ -56,6 +56,32 @@ def own_node(options: argparse.Namespace) -> Path | None:
     return NODE_CONFIG
 
 
+def use_mounts_certificate(options: argparse.Namespace, named: str) -> str:
+    """Let a command connect like this machine's mounts, if it may read their variables.
+
+    That needs a command without a credential of its own, for their cluster or for none. Services
+    and `nokv run` never do it, as in `own_node`. Return that cluster, or else `named`.
+    """
+    has_credential = _has_token() or any(name.startswith("NOKV_TLS_") for name in os.environ)
+    if has_credential or "is_service" in options or "sandbox" in options:
+        return named
+    try:
+        found = read_variables(NODE_CONFIG.with_name("environment"))
+    except OSError:
+        return named
+    cluster = found.get("NOKV_CLUSTER", "")
+    if not cluster or (named and set(named.split(",")).isdisjoint(cluster.split(","))):
+        return named
+    os.environ.update({name: found[name] for name in found if name.startswith("NOKV_TLS_")})
+    use_bucket_keys(NODE_CONFIG)
+    return named or cluster
+
+
+def is_compute_node() -> bool:
+    """Return whether this machine is set up for mounts, and has no node."""
+    return NODE_CONFIG.with_name("environment").exists() and not NODE_CONFIG.exists()
+
+
 def ignore_certificate(path: Path | None) -> list[str]:
     """Unset the variables of TLS, unless the local cluster in a folder uses it. Return them."""
     from nokv.server.config import load

@@ -100,9 +100,10 @@ async def _listen(options: argparse.Namespace) -> None:
     from nokv.gateway.app import Gateway
     from nokv.gateway.credentials import load_key
     from nokv.gateway.namespace.buckets import Buckets
+    from nokv.log_lines import line_handler
     from nokv.serving.asgi import listening
 
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(handlers=[line_handler("%(asctime)s %(levelname)s %(message)s")])
     with (
         listening(options.listen, options.name, options.tls_cert, options.tls_key) as address,
         cancelled_by_signals(),

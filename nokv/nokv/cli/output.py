@@ -33,10 +33,6 @@ TYPES: Final = {
 }
 
 
-LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-"""For the logs of mounts and of the CSI driver, which also contains theirs."""
-
-
 def line(value: dict[str, Any]) -> None:
     """Print a JSON object on one line. It is ASCII: bytes that are not UTF-8 become `\\udcXX`."""
     sys.stdout.write(json.dumps(value, separators=(",", ":")) + "\n")

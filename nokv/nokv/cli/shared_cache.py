@@ -44,6 +44,7 @@ async def _serve(options: argparse.Namespace) -> int:
 
     from nokv.cache_server.nginx import Settings, find_nginx
     from nokv.cache_server.serve import serve
+    from nokv.log_lines import line_handler
     from nokv.objects.stores.open import as_reached, open_store
     from nokv.objects.volume_marker import await_volume
     from nokv.types.limits import BLOCK_BYTES
@@ -56,7 +57,7 @@ async def _serve(options: argparse.Namespace) -> int:
     if options.size < BLOCK_BYTES or age_s < 1:
         raise UsageError("--size must be at least 4MiB, and --max-age at least 1s")
     find_nginx()
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(handlers=[line_handler("%(asctime)s %(levelname)s %(message)s")])
     logging.getLogger("nokv.cache").setLevel(logging.INFO)
     folder = Path(options.dir, "nokv-shared")  # nginx deletes the files that it does not know
     given = options.size, age_s, options.listen, options.cert, options.key

@@ -21,6 +21,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.concurrency": {"nokv.errors"},
     "nokv.paging": set(),
     "nokv.parent_death": set(),
+    "nokv.log_lines": {"nokv.types"},
     "nokv.progress": set(),
     "nokv.times": {"nokv.types"},
     "nokv.types": set(),
@@ -59,6 +60,7 @@ ARROWS: dict[str, set[str]] = {
     | {
         "nokv.concurrency",
         "nokv.default_cache",
+        "nokv.log_lines",
         "nokv.mounts",
         "nokv.parent_death",
         "nokv.toml_file",

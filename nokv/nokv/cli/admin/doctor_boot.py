@@ -125,13 +125,18 @@ def running_mounts() -> Iterator[Finding]:
     """Check that root can list the mounts of fstab and of the enabled services."""
     from nokv.mounts import find_mount, real_path
 
-    places = [line.field(1) for line in _fstab()]
-    for unit in _units("*.wants/nokv-mount@*.service"):
-        name = os.fsencode(Path(unit).stem.partition("@")[2]).replace(b"-", b"/")
-        places.append("/" + os.fsdecode(name.decode("unicode_escape").encode("latin-1")))
-    for place in places if sys.platform == "linux" and not os.geteuid() else ():
+    starts = {line.field(1): f"mount {quoted(line.field(1))}" for line in _fstab()}
+    for unit in map(Path, _units("*.wants/nokv-mount@*.service")):
+        name = os.fsencode(unit.stem.partition("@")[2]).replace(b"-", b"/")
+        place = "/" + os.fsdecode(name.decode("unicode_escape").encode("latin-1"))
+        starts[place] = f"systemctl restart {quoted(unit.name)}"
+    for place, start in starts.items() if sys.platform == "linux" and not os.geteuid() else ():
         if find_mount(real_path(place)) and (error := _listing_error(place)):
-            advice = "mount it again; with a new certificate, nokv mount --reload is enough"
+            advice = (
+                f"nokv stats {quoted(place)} names the cause. With a new certificate, nokv mount"
+                " --reload is enough. Otherwise mount again, which ends all access of its"
+                f" programs: umount -f -l {quoted(place)}; {start}"
+            )
             if error == NO_ANSWER:
                 advice = f"it continues when the cluster answers; see: nokv stats {quoted(place)}"
             yield Finding("failure", f"mount {place}", error, advice)

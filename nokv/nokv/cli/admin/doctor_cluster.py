@@ -94,7 +94,7 @@ async def _run(
                 advice = "if its node was removed, take it out of NOKV_CLUSTER or --cluster"
                 on_finding(Finding("warning", f"address {one.address}", text, advice))
         seen = answered
-    findings = [_node(one) for one in seen]
+    findings = [_node(one, has_majority=has_quorum(seen)) for one in seen]
     if answered:  # without a majority, that is the cause of the nodes' troubles
         findings.insert(len(findings) if has_quorum(seen) else 0, _quorum(seen))
     for finding in findings:
@@ -131,12 +131,14 @@ def _are_all_members(answered: list[NodeStatus]) -> bool:
     return bool(members) and members <= {one.node for one in found}
 
 
-def _node(one: NodeStatus) -> Finding:
+def _node(one: NodeStatus, *, has_majority: bool) -> Finding:
     if one.status is None:
         text, advice = "no answer", "check the address, start the node, or read its log"
         if one.node:
             text += f" from node {one.node}"
-            advice = f"run nokv doctor on its machine; if that is lost, {replacing(one.node)}"
+            advice = "run nokv doctor on its machine"
+            if has_majority:
+                advice += f"; if that is lost, {replacing(one.node)}"
         subject = f"node at {one.address}"
         return Finding("failure", subject, f"{text}: {one.error}", one.advice or advice)
     subject = f"node {one.status.node} at {one.address}"

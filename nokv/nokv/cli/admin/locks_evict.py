@@ -84,6 +84,7 @@ async def _evict(fs: AsyncClient, options: argparse.Namespace) -> int:
             return EXIT_FAILED
     await evict(fs.core, client)
     print(f"evicted {client}; it works again after a restart, or as a new mount")
+    output.note("for a mount, nokv doctor on its machine prints the commands")
     return 0
 
 

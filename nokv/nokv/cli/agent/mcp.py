@@ -149,6 +149,7 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
     import logging
 
     from nokv.agent.mcp import keys
+    from nokv.log_lines import line_handler
     from nokv.serving.asgi import listening
     from nokv.serving.token_clients import TokenClients
 
@@ -160,7 +161,7 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
             partial(connect_to, options, options.timeout, limits=BEARER_LIMITS)
         )
         accepted = http.Tokens(keys.keys_path(), verbs, token_clients, options.at or None)
-        logging.basicConfig(format="%(asctime)s %(message)s", level=logging.INFO)
+        logging.basicConfig(handlers=[line_handler("%(asctime)s %(message)s")], level=logging.INFO)
         sys.stderr.write(f"serving {address.url}/mcp\n")
         sys.stderr.flush()
         try:

@@ -264,12 +264,13 @@ def _mount(options: argparse.Namespace) -> int:
     _check_write_back(options)
     _check_readers(options)
     _check_packages("mount" if options.binding == "direct" else "fuse")
+    from nokv.log_lines import line_handler
     from nokv.mounts import check, check_absent_names
     from nokv.wire.address import parse_address
     from nokv_fuse.live.context import VALID_S
     from nokv_fuse.process import event_loop
     from nokv_fuse.process.keeper_channel import split
-    from nokv_fuse.process.serve import LOG_FORMAT, run
+    from nokv_fuse.process.serve import run
     from nokv_fuse.process.startup_checks import avoid
     from nokv_fuse.settings import Settings, agent_of, limits_of, raise_file_limit
 
@@ -310,7 +311,7 @@ def _mount(options: argparse.Namespace) -> int:
         started()
 
     show_waiting()
-    logging.basicConfig(format=LOG_FORMAT)
+    logging.basicConfig(handlers=[line_handler()])
     how = Settings(
         wait_s=wait_s,
         subdir=options.subdir,

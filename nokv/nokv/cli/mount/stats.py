@@ -201,6 +201,8 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
     connected = sum(now.nodes.values())
     cluster = f"{connected} of {output.plural(len(now.nodes), 'node')} connected"
     cluster += f", session valid for {now.session_s:.0f} s" if now.session_s else ", no session"
+    if now.refusal:
+        cluster += f": {output.shown(now.refusal)}"
     store = f"{output.plural(now.store_attempts, 'request')}, {now.store_failures} failed"
     if now.store_error:
         store += f", the last one: {output.shown(now.store_error)}"

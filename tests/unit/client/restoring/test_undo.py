@@ -224,3 +224,13 @@ async def test_a_file_is_suggested_from_before_it_shrank():
             await t.record()
         found = await t.alice.timeline("/t/results")
         assert found.suggested is found.states[0]
+
+
+@in_loop
+async def test_both_who_emptied_and_who_removed_a_directory_are_listed():
+    async with team() as t:
+        await t.remove("d/e/y", fs=t.bob)
+        await t.remove("d/e")
+        for _ in "removed", "made again":
+            assert [one.uid for one in (await t.alice.losses("/t/d/e")).removals] == [0, 7]
+            await t.alice.mkdir("/t/d/e", exist_ok=True)
