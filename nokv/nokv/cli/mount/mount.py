@@ -260,11 +260,18 @@ def _check_packages(extra: str) -> None:
         raise ConfigError(message, hint=install_hint(extra)) from None
 
 
+def _set_up_logs() -> None:
+
+    from nokv.log_lines import line_handler
+
+    show_waiting()
+    logging.basicConfig(handlers=[line_handler()])
+
+
 def _mount(options: argparse.Namespace) -> int:
     _check_write_back(options)
     _check_readers(options)
     _check_packages("mount" if options.binding == "direct" else "fuse")
-    from nokv.log_lines import line_handler
     from nokv.mounts import check, check_absent_names
     from nokv.wire.address import parse_address
     from nokv_fuse.live.context import VALID_S
@@ -310,8 +317,7 @@ def _mount(options: argparse.Namespace) -> int:
         print(f"{output.shown(directory)} is ready; unmount it with nokv umount", flush=True)
         started()
 
-    show_waiting()
-    logging.basicConfig(handlers=[line_handler()])
+    _set_up_logs()
     how = Settings(
         wait_s=wait_s,
         subdir=options.subdir,
