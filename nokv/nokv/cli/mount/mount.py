@@ -261,7 +261,6 @@ def _check_packages(extra: str) -> None:
 
 
 def _set_up_logs() -> None:
-
     from nokv.log_lines import line_handler
 
     show_waiting()
