@@ -100,9 +100,11 @@ async def test_a_rollback_leaves_the_changes_of_others(root, user):
 
 
 @judged
-async def test_what_root_has_put_into_the_trash_stays_there(root, user):
+async def test_what_root_has_trashed_from_a_closed_directory_stays_there(root, user):
     await user.create("/w/seized")
-    entry = await root.trash.put("/w/seized")
+    await root.mkdir("/w/closed", mode=0o700)
+    await root.rename("/w/seized", "/w/closed/seized")
+    entry = await root.trash.put("/w/closed/seized")
     assert await user.trash.list() == ()
     with pytest.raises(errors.NotPermitted):
         await user.trash.restore(entry)

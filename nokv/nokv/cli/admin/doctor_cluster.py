@@ -131,7 +131,7 @@ def _are_all_members(answered: list[NodeStatus]) -> bool:
     return bool(members) and members <= {one.node for one in found}
 
 
-def _node(one: NodeStatus, *, has_majority: bool) -> Finding:
+def _node(one: NodeStatus, *, has_majority: bool = True) -> Finding:
     if one.status is None:
         text, advice = "no answer", "check the address, start the node, or read its log"
         if one.node:
