@@ -68,8 +68,11 @@ async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
         before = (await fs.timeline(options.path)).suggested
         at = before.at if before else times[0]
         command = output.command(options, "rollback", "--copy", options.path, at)
+        hint = ""
+        if at != times[0]:
+            hint = f"that is from before it shrank; for its last earlier contents, use {times[0]}"
         sys.stdout.flush()
-        output.note(f"to get earlier contents back: {command}")
+        output.note(f"to get earlier contents back: {command}", hint)
     return 0
 
 

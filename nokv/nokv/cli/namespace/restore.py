@@ -137,7 +137,9 @@ def _print_summary(
     verb = "is" if len(paths) == 1 else "are"
     if options.dry_run:
         verb = "would be"
-    state = "partly restored" if is_partial else "restored"
+    state = "restored"
+    if is_partial:
+        state = "partly restored" if any(done) else "not restored"
     source = output.moment(wall_ns) if at.startswith("@") else f"snapshot {at}"
     counts = ", ".join(f"{n:,} {kind}" for kind, n in done._asdict().items() if n)
     print(f"{subject} {verb} {state} from {source}: {counts or 'nothing was changed'}")

@@ -10,7 +10,7 @@ import os
 import stat
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain
 from pathlib import PurePosixPath
 from typing import Final, Literal, NamedTuple
@@ -166,13 +166,11 @@ class Plan:
         self.places[directory], self._views[directory] = id_of(attr), attr.view
 
     async def compare(self, tops: Sequence[Step]) -> None:
-        """Plan some names and everything below them. Raise the errors of these names themselves."""
+        """Plan some names and everything below them. A single name raises its own errors."""
         waiting = _steps()
         for top in tops:
-            try:
+            with self._reporting(top) if len(tops) > 1 else nullcontext():
                 await (self._directory(top, waiting) if is_directory(top.was) else self._name(top))
-            except NotSupported as error:  # the other names can return nevertheless
-                self._fail(top, error)
         while waiting:
             with self._reporting(step := waiting.pop()):
                 await self._directory(step, waiting)
@@ -272,15 +270,12 @@ class Plan:
         except (*UNDECIDED, NoSpace):
             raise
         except NokvError as error:
-            self._fail(step, error)
-
-    def _fail(self, step: Step, error: NokvError) -> None:
-        if step.was is not None:
-            self.closed.add(id_of(step.was))
-        if isinstance(error, NotSupported):
-            existing = (above for above in _parents(step.target) if above in self.places)
-            self._incomplete.add(next(existing, step.parent))
-        self._report.add(step.item, "failed", error, step.target)
+            if step.was is not None:
+                self.closed.add(id_of(step.was))
+            if isinstance(error, NotSupported):
+                existing = (above for above in _parents(step.target) if above in self.places)
+                self._incomplete.add(next(existing, step.parent))
+            self._report.add(step.item, "failed", error, step.target)
 
     async def _directory(self, step: Step, waiting: Spool[Step]) -> None:
         source, target, was, now, _ = step

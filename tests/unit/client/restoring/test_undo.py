@@ -234,3 +234,14 @@ async def test_both_who_emptied_and_who_removed_a_directory_are_listed():
         for _ in "removed", "made again":
             assert [one.uid for one in (await t.alice.losses("/t/d/e")).removals] == [0, 7]
             await t.alice.mkdir("/t/d/e", exist_ok=True)
+
+
+@in_loop
+async def test_a_closed_file_does_not_stop_the_other_names():
+    async with team() as t:
+        await t.bob.write_bytes("/t/secret.csv", b"secret", mode=0o600)
+        await t.record()
+        await t.remove("a.csv", "secret.csv", "b.csv")
+        with pytest.raises(PermissionError):
+            await t.undo()
+        assert [await t.alice.exists(f"/t/{name}.csv") for name in "ab"] == [True, True]
