@@ -19,6 +19,7 @@ from tests.posix.conftest import NOKV, Namespace
 
 import nokv
 from nokv.client.versions import moments
+from nokv.errors import NotSupported
 from nokv.local.cluster import LocalCluster
 from nokv.types.values import At, Caller
 
@@ -188,6 +189,44 @@ ACCIDENTS = (
 )
 CONTENTS = "find . -printf '%y %m %p\\n' -type f -exec sha256sum {} + | sort"
 CHECKPOINT_BYTES = 4 << 20
+LARGE_BYTES = 400 << 20
+"""Three removed checkpoints of this size exceed the budget."""
+
+
+async def keep_for_an_hour(cluster):
+    """Let the present state become an hourly one."""
+    async with nokv.connect(cluster.addresses, token=cluster.folder.token) as fs:
+        await moments.set_history(fs.core, is_on=True, minute_s=MINUTE_S, hour_s=HOUR_S)
+        await moments.record_now(fs.core)
+    await asyncio.sleep(HOUR_S + MINUTE_S)
+
+
+def paste_advice(machine, path):
+    """Run the command that `nokv history` suggests to Alice. Return its whole output."""
+    advice = run(machine, "alice", f"nokv history {path} 2>&1")
+    pasted = re.search(r"nokv rollback .*", advice)[0]
+    script = f'nokv() {{ {shlex.join(NOKV)} "$@"; }}; {pasted}'
+    run(machine, "alice", f"bash -ec {shlex.quote(script)}")
+    return advice
+
+
+def rotate_beyond_the_budget(cluster, machine):
+    """The first checkpoint loses its contents, but Alice's older file still returns."""
+    run(machine, "alice", "echo chapter > thesis")
+    asyncio.run(keep_for_an_hour(cluster))
+    run(machine, "alice", "rm thesis")
+    for step in range(4):
+        write = f"head -c {LARGE_BYTES} /dev/urandom > checkpoints/large-{step}"
+        run(machine, "carol", f"rm -f checkpoints/large-*; {write}")
+        asyncio.run(keep_for_an_hour(cluster))
+    with nokv.connect_sync(cluster.addresses, token=cluster.folder.token) as fs:
+        path = "/team/checkpoints/large-0"
+        times = [one.at for one in fs.timeline(path).states if one.size_bytes == LARGE_BYTES]
+        with pytest.raises(NotSupported):
+            fs.at(times[-1]).read(path)
+    run(machine, "carol", "rm checkpoints/large-*")
+    paste_advice(machine, "thesis")
+    assert run(machine, "alice", "cat thesis") == "chapter\n"
 
 
 def test_an_undo_leaves_the_work_of_colleagues_alone(tmp_path, check_log):
@@ -203,10 +242,11 @@ def test_an_undo_leaves_the_work_of_colleagues_alone(tmp_path, check_log):
         machine.shell("mkdir -m 777 /mnt/local")
         machine.mount()
         stack.callback(machine.unmount)
+        run(machine, "carol", "mkdir checkpoints; touch checkpoints/0")
+        rotate_beyond_the_budget(cluster, machine)
         asyncio.run(keep_only_recorded_states(cluster))
         run(machine, "alice", OWN_FILES)
         run(machine, "bob", f"mkdir sweep; git init -q --template= code; {GIT} config gc.auto 0")
-        run(machine, "carol", "mkdir checkpoints; touch checkpoints/0")
 
         for step, (accident, asked) in enumerate(ACCIDENTS, 1):
             # The state has a journal, a loose ref, shards and a checkpoint that must not return.
@@ -227,8 +267,5 @@ def test_an_undo_leaves_the_work_of_colleagues_alone(tmp_path, check_log):
 
             run(machine, "alice", accident)
             asyncio.run(record(cluster))
-            advice = run(machine, "alice", f"nokv history {asked} 2>&1")
-            pasted = re.search(r"nokv rollback .*", advice)[0]
-            script = f'nokv() {{ {shlex.join(NOKV)} "$@"; }}; {pasted}'
-            run(machine, "alice", f"bash -ec {shlex.quote(script)}")
+            advice = paste_advice(machine, asked)
             assert run(machine, "alice", f"({CONTENTS}) | cat -v") == before, advice
