@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from nokv.mounts import PATH_XATTR
 from nokv.objects.interface import Data
 from nokv.types.values import At
+from nokv_fuse.cluster import ignore_error
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata.listing import PAGE
@@ -256,8 +257,12 @@ class WriteBackFilesystem(Filesystem):
     # ------------------------------------------------------------ locks
 
     async def lock(self, handle: int, lock: Lock, *, wait: bool, uid: int = 0) -> None:
-        drained = self.journal.drain()
-        await (self.live.locking.interruptible(asyncio.shield(drained)) if wait else drained)
+        if wait:
+            drained = asyncio.create_task(self.journal.drain())
+            drained.add_done_callback(ignore_error)  # after a signal, the next call reports it
+            await self.live.locking.interruptible(asyncio.shield(drained))
+        else:
+            await self.journal.drain()
         await self.live.lock(handle, lock, wait=wait, uid=uid)
 
     async def unlock(self, handle: int, lock: Lock) -> None:
