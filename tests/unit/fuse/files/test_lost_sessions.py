@@ -128,7 +128,7 @@ def test_a_file_without_a_name_outlives_its_session_as_long_as_its_objects() -> 
         cluster.expire(await client.session_id())
         await client.mkdir("/d")
         assert await fs.read(handle, 20 * len(DATA), 9) == DATA[:9]
-        cluster.store.fail("get", error=ObjectMissing)
+        cluster.store.fail("get", times=1000, error=ObjectMissing)  # collected, so gone for good
         with pytest.raises(Stale):
             await fs.read(handle, 40 * len(DATA), 9)
 
