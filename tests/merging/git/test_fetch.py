@@ -10,6 +10,7 @@ from nokv.errors import InvalidArgument, NotSupported
 pytestmark = pytest.mark.fuse
 
 UNTOUCHED = "find . -type f | grep -v 'objects/\\|remotes/nokv/' | sort | xargs -d '\\n' cksum"
+CRLF = r"""printf '1\r\n' | tee a c 'd e'; printf '\1\r\n' > b; printf '1\r\n\32' > dos"""
 ADDED = "git add -A 2>/dev/null; git write-tree"
 
 
@@ -78,6 +79,15 @@ def test_later_fetches_lose_no_tip(project):
         ("rm -rf .git a b c; git init -q", "echo 1 > \"$(printf 'a \\377')\""),
         ("mkdir d; commit d/x 1; commit .gitignore d/", "echo 2 | tee d/x d/y"),
         ("commit .gitattributes '* text=auto'", "printf '1\\r\\n' > a; printf '\\0\\r\\n' > b"),
+        ("commit .gitattributes '* text=auto'", CRLF),
+        ("commit .gitattributes '[attr]t text\n[attr]u t\n[ab] u\nb binary\nc text binary'", CRLF),
+        (r"""commit .gitattributes '"d e" text\n"[a]" text\n"b text'""", CRLF),
+        ("commit .gitattributes 'a crlf\nb crlf=input\nc -crlf eol=lf\nd* text=no'", CRLF),
+        (
+            "touch $(seq 200); git add .; git commit -qm many; git update-index --split-index",
+            """git config splitIndex.maxPercentChange 100; echo '[ab]' > .gitignore
+            echo 1 | tee a b; git add b; git rm -q --cached a; git rm -q 1??""",
+        ),
         ("git config core.filemode false", "chmod +x a"),
         ("mkdir d e; commit d/x 1; commit e/x 1", "git sparse-checkout set d; echo 2 > d/x"),
         ("", "mkdir cache; echo '*' > cache/.gitignore; echo 1 | tee cache/x a"),

@@ -13,7 +13,7 @@ from nokv.client.versions.fetching.stored_folder import StoredFolder, Trees
 from nokv.client.versions.git.checkout import Checkout
 from nokv.client.versions.git.folder import Folder, is_directory, is_file
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
-from nokv.client.versions.git.path_rules import PathRules, prefixes
+from nokv.client.versions.git.path_rules import Attributes, PathRules, prefixes
 from nokv.client.versions.git.transfer import Transfer
 from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.following import Sides
@@ -24,6 +24,8 @@ _SKIP_WORKTREE: Final = 0x40
 _ASSUME_UNCHANGED: Final = 0x80
 _GIT_BITS: Final = 0o170100
 """Of a mode: the type, and whether it is a program."""
+_CONTROLS: Final = bytes({*range(32), 127} - set(b"\b\t\n\f\r\x1b"))
+"""The bytes that git counts as not printable."""
 _TOGETHER: Final = 64
 _SMALL_BYTES: Final = 256 * 1024
 
@@ -51,9 +53,9 @@ class Uncommitted:
         self._base, self._copy, _ = trees
         self._settings, self._transfer = settings, transfer
         self._rules = [*map(self._rules_of, trees, sides)]
-        tracked = [{entry[0] for entry in one.whole_index} for one in sides]
+        tracked = [{entry[0] for entry in one.index.entries} for one in sides]
         self._skipped = _skipped(sides.source)
-        entries = sides.base.whole_index | sides.source.whole_index
+        entries = sides.base.index.entries | sides.source.index.entries
         self._assumed = {one[0] for one in entries if one[3][0] & _ASSUME_UNCHANGED}
         dropped = (one for one in tracked[0] - tracked[1] if tracked[1].isdisjoint(prefixes(one)))
         self._untracked = {*filter(self._rules[1].ignores, dropped)}
@@ -200,16 +202,19 @@ class Uncommitted:
         if node.size > OBJECT_BYTES_MAX:
             self.left_out["they are too large"].add(path)
             return None
-        data, text = self._copy.read(path, OBJECT_BYTES_MAX), theirs.get(b"text")
-        if text is None:
-            text = True if theirs.get(b"eol") else b"auto" * self._settings.converts_lines
+        data = self._copy.read(path, OBJECT_BYTES_MAX)
+        text = _text_rule(theirs, converts_lines=self._settings.converts_lines)
         if not text or b"\r\n" not in data:
             return data
-        plain = data.replace(b"\r\n", b"\n")
-        if text is True:
-            return plain
-        had_crlf = stat.S_ISREG(old[0]) and b"\r\n" in self._transfer.parsed(old[1]).as_raw_string()
-        return data if had_crlf or b"\0" in plain or b"\r" in plain else plain
+        if text == b"auto" and (_is_binary(data) or self._has_crlf(old)):
+            return data
+        return data.replace(b"\r\n", b"\n")
+
+    def _has_crlf(self, entry: _Entry) -> bool:
+        if not stat.S_ISREG(entry[0]):
+            return False
+        data = self._transfer.parsed(entry[1]).as_raw_string()
+        return b"\r\n" in data and not _is_binary(data)
 
     def _entries(self, name: bytes) -> dict[bytes, _Entry]:
         found = self._transfer.parsed(name) if name else Tree()
@@ -224,7 +229,27 @@ class Uncommitted:
         return self._transfer.add(Raw(TREE, tree.as_raw_string()))
 
 
+def _text_rule(attributes: Attributes, *, converts_lines: bool) -> bytes | bool:
+    """Return whether git converts line endings; `auto` if that depends on the contents."""
+    for name in b"text", b"crlf":
+        if (value := attributes.get(name)) in (True, False, b"auto", b"input"):
+            return value or False
+    if attributes.get(b"eol") in (b"lf", b"crlf"):
+        return True
+    return b"auto" if converts_lines else False
+
+
+def _is_binary(data: bytes) -> bool:
+    """Guess as git does before it converts line endings."""
+    if b"\0" in data or data.count(b"\r") > data.count(b"\r\n"):
+        return True
+    data = data.removesuffix(b"\x1a")  # DOS ends a text with it
+    rest = data.translate(None, _CONTROLS)
+    printable = len(rest) - rest.count(b"\r") - rest.count(b"\n")
+    return printable // 128 < len(data) - len(rest)
+
+
 def _skipped(side: Checkout) -> dict[bytes, bytes]:
     """Return the paths whose working files git disregards, as in a sparse checkout, with ids."""
-    flags = ((one[0], one[1], one[3][2:]) for one in side.whole_index)
+    flags = ((one[0], one[1], one[3][2:]) for one in side.index.entries)
     return {path: name for path, name, more in flags if more and more[0] & _SKIP_WORKTREE}

@@ -17,7 +17,7 @@ from nokv.client.paths import decode_name
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.config import CONFIG_BYTES_MAX, parse_config, value_of
 from nokv.client.versions.git.folder import Folder, is_directory
-from nokv.client.versions.git.index import INDEX_BYTES_MAX, Index, parse_index
+from nokv.client.versions.git.index import INDEX_BYTES_MAX, Index, parse_index, shared_name
 from nokv.errors import ResultTooLarge
 
 HEAD: Final = b"HEAD"
@@ -66,14 +66,12 @@ class Checkout:
     @cached_property
     def index(self) -> Index:
         """The staged files. Raises ValueError."""
-        return parse_index(self.folder.read(b"index", INDEX_BYTES_MAX), self.form.oid_length)
-
-    @cached_property
-    def whole_index(self) -> frozenset[tuple[bytes, bytes, bytes, bytes]]:
-        """`Index.entries`, with those of the shared part of a split index."""
-        shared = self.index.shared.encode()
-        data = shared and self.folder.read(shared, INDEX_BYTES_MAX)
-        return self.index.entries | parse_index(data, self.form.oid_length).entries
+        data, shared = self.folder.read(b"index", INDEX_BYTES_MAX), b""
+        if name := shared_name(data, self.form.oid_length):
+            shared = self.folder.read(name.encode(), INDEX_BYTES_MAX)
+            if not shared:
+                raise ValueError(f"the index needs the missing file {name}")
+        return parse_index(data, self.form.oid_length, shared)
 
     def has_index_file_of(self, other: Checkout) -> bool:
         """Return whether nobody has rewritten the index between two states."""

@@ -8,15 +8,20 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
-from dulwich.attrs import parse_git_attributes
 from dulwich.ignore import Pattern, read_ignore_patterns
 from dulwich.wildmatch import MalformedPattern
 
 RULES_BYTES_MAX: Final = 1024 * 1024
 
 Attributes = dict[bytes, bytes | bool | None]
+_Values = list[tuple[bytes, bytes | bool | None]]
+
+_MACROS: Final[dict[bytes, _Values]] = {
+    b"binary": [(b"diff", False), (b"merge", False), (b"text", False)]
+}
+_QUOTED: Final = re.compile(rb'\s*"((?:[^"\\]|\\[abfnrtv"\\]|\\[0-3][0-7]{2})*)"')
 
 
 def ignore_patterns(data: bytes) -> list[Pattern]:
@@ -43,7 +48,7 @@ class PathRules:
         self, read: Callable[[bytes, int], bytes], ignores: bytes, attributes: bytes
     ) -> None:
         self._read = cache(lambda path: read(path, RULES_BYTES_MAX))
-        self._patterns, self._assignments = cache(ignore_patterns), cache(_assignments)
+        self._patterns, self._lines = cache(ignore_patterns), cache(_parse_lines)
         self._matches = cache(self._match)
         self._ignores, self._attributes = ignores, attributes
 
@@ -63,23 +68,61 @@ class PathRules:
 
     def attributes(self, path: bytes) -> Attributes:
         """Return the attributes of a file."""
-        files = [(len(one), self._read(one + b".gitattributes")) for one in prefixes(path)]
+        files = [(0, self._attributes)]
+        files += [(len(one), self._read(one + b".gitattributes")) for one in prefixes(path)]
+        files.append((0, self._read(b".git/info/attributes")))
+        macros = dict(_MACROS)
+        for start, data in files:
+            if not start:  # a subdirectory cannot define any
+                macros |= self._lines(data).macros
         found: Attributes = {}
-        for start, data in (
-            (0, self._attributes),
-            *files,
-            (0, self._read(b".git/info/attributes")),
-        ):
-            for pattern, values in self._assignments(data):
+        for start, data in reversed(files):
+            for pattern, values in reversed(self._lines(data).rules):
                 if pattern.matches(path[start:], False):  # noqa: FBT003
-                    found |= values
+                    _fill(found, values, macros)
         return found
 
 
-def _assignments(data: bytes) -> list[tuple[Pattern, Attributes]]:
-    return [
-        (pattern, {b"text": False, **values} if values.get(b"binary") else dict(values))
-        for text, values in parse_git_attributes(io.BytesIO(data.removeprefix(codecs.BOM_UTF8)))
-        for pattern in ignore_patterns(text)
-        if pattern.is_exclude
-    ]
+class _Lines(NamedTuple):
+    """The contents of a `.gitattributes`."""
+
+    rules: list[tuple[Pattern, _Values]]
+    macros: dict[bytes, _Values]
+
+
+def _fill(found: Attributes, values: _Values, macros: dict[bytes, _Values]) -> None:
+    """Add the attributes that are not decided yet, the last one first, and expand macros."""
+    waiting = list(values)
+    while waiting:
+        name, value = waiting.pop()
+        if name not in found:
+            found[name] = value
+            if value is True:
+                waiting += macros.get(name, [])
+
+
+def _parse_lines(data: bytes) -> _Lines:
+    found = _Lines([], {})
+    for line in data.removeprefix(codecs.BOM_UTF8).split(b"\n"):
+        words = line.split()
+        if not words or words[0].startswith(b"#"):
+            continue
+        if quoted := _QUOTED.match(line):
+            text = quoted[1].decode("unicode_escape").encode("latin-1")
+            words = [text, *line[quoted.end() :].split()]
+        values = [*map(_parse_value, words[1:])]
+        if words[0].startswith(b"[attr]"):
+            found.macros[words[0].removeprefix(b"[attr]")] = values
+        elif not words[0].startswith(b"!"):
+            with suppress(MalformedPattern, re.error):  # in git it matches nothing
+                found.rules.append((Pattern(words[0]), values))
+    return found
+
+
+def _parse_value(word: bytes) -> tuple[bytes, bytes | bool | None]:
+    name, equals, value = word.partition(b"=")
+    if name.startswith(b"-"):
+        return name[1:], False
+    if name.startswith(b"!"):
+        return name[1:], None
+    return name, value if equals else True

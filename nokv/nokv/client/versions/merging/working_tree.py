@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.git.config import CONFIG_BYTES_MAX, parse_config, value_of
-from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index
+from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index, shared_name
 from nokv.client.versions.git.path_rules import PathRules, prefixes
 from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.loading import Loader
@@ -198,12 +198,11 @@ class WorkingTree:
         config = parse_config(await self._read(tree, f"{git}/config", CONFIG_BYTES_MAX))
         id_bytes = 32 if value_of(config, b"extensions", b"objectformat") == b"sha256" else 20
         data = await self._read(tree, f"{git}/index", INDEX_BYTES_MAX)
-        entries, shared = parse_index(data, id_bytes)
-        if shared:
-            data = await self._read(tree, f"{git}/{shared}", INDEX_BYTES_MAX)
-            entries |= parse_index(data, id_bytes).entries
+        shared = b""
+        if name := shared_name(data, id_bytes):
+            shared = await self._read(tree, f"{git}/{name}", INDEX_BYTES_MAX)
         found: set[bytes] = set()
-        for entry in entries:
+        for entry in parse_index(data, id_bytes, shared).entries:
             path = entry[0]
             while path and path not in found:
                 found.add(path)

@@ -30,7 +30,7 @@ class MergedPaths:
 
     def __init__(self, tree: bytes, folders: Sequence[Folder], sides: Sides) -> None:
         self._tree, self._folders = tree, folders
-        theirs, self._ours = ({entry[0] for entry in one.whole_index} for one in sides[1:])
+        theirs, self._ours = ({entry[0] for entry in one.index.entries} for one in sides[1:])
         self._known = self._ours | {one[:-1] for path in self._ours for one in prefixes(path)}
         self._tracked = self._ours | theirs
         ignores = UserSettings(sides.target.config).ignores
