@@ -75,6 +75,7 @@ from nokv.client.fs import DIRECTORY_MODE, NOW
 from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
 from nokv.client.versions.checkouts.scan import check_checkout, has_changed_since
+from nokv.client.versions.git.asking import SYSTEM_PATH, ask_git, rules_file
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.restoring.listing import Listing
 from nokv.client.versions.timeline import replaced_by_link

@@ -43,6 +43,7 @@ from nokv.client.versions.checkouts.start import Adjust, uploaded
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.fetching.result import Fetched
+from nokv.client.versions.git.asking import local_tree
 from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
 from nokv.client.versions.merging.results import MergeResult, OnPlan
 from nokv.client.versions.snapshots import (
@@ -733,7 +734,8 @@ class Runs(Part):
                 states.append(await self._pin(at, pin, original))
                 stack.push_async_callback(snapshots.delete, pin)
             home = await self._core.shards.core(shard_of(states[0].version))
-            found = await Fetch(home, self._options, Copy(run.name, run.created_ns)).run(
+            local = checkout or local_tree(self._core, os.fsdecode(plain_path(original)))
+            found = await Fetch(home, self._options, Copy(run.name, run.created_ns), local).run(
                 [(At(one.view, one.inode), one.version) for one in states],
                 Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
                 checkout,

@@ -43,6 +43,7 @@ class Branch:
         sides: their repositories.
         changed: the paths at and below which the first two may differ.
         submodules: the new tips of those that were fetched by themselves; empty if unchanged.
+        settings: those of the owner in the original.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Branch:
         sides: Sides,
         changed: set[bytes],
         submodules: dict[bytes, bytes],
+        settings: UserSettings,
     ) -> None:
         self._sides, self._submodules = sides, submodules
         self._label = plain_name(copy.name.encode())
@@ -59,7 +61,7 @@ class Branch:
         _, source, target = sides
         theirs, ours = (Objects(one.folder, target.form) for one in (source, target))
         self.transfer = Transfer(theirs, ours, target.shallow, strictly=True)
-        self._history, self._settings = History(self.transfer.parsed), UserSettings(target.config)
+        self._history, self._settings = History(self.transfer.parsed), settings
         self._head = resolve(source.refs)
         if self._head and (self._history.commit(self._head) or (b"",))[0] != self._head:
             raise ValueError("an object below its HEAD is missing or damaged")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
 import tempfile
 from collections.abc import AsyncIterable, Iterable, Sequence
@@ -20,6 +21,7 @@ from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import Checkout, resolve
+from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.commits import new_large_files, object_files
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.reading import Reading
@@ -37,9 +39,10 @@ _Files = Iterable[tuple[bytes, bytes | Path]]
 
 
 class Fetch:
-    """One fetch of a copy. `core` speaks with its shard."""
+    """One fetch of a copy. `core` speaks with its shard. `local` is the original here."""
 
-    def __init__(self, core: Core, options: Options, copy: Copy) -> None:
+    def __init__(self, core: Core, options: Options, copy: Copy, local: Path | None) -> None:
+        self._local = local
         self._core, self._options, self._copy = core, options, copy
         self._reading = Reading()
 
@@ -128,7 +131,9 @@ class Fetch:
             raise self._refusal(reason)
         trees = (base.below(work), copy.below(work), original.below(work)) if work else tops
         links = {one: submodules[posixpath.join(work, one)] for one in _below(work, {*submodules})}
-        branch = Branch(self._copy, trees, sides, _below(work, changed), links)
+        local = self._local / os.fsdecode(work) if self._local else None
+        settings = UserSettings(sides.target.config, local)
+        branch = Branch(self._copy, trees, sides, _below(work, changed), links, settings)
         found, own = branch.report(), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])

@@ -4,41 +4,58 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import suppress
 from pathlib import Path
 
-from dulwich.config import ConfigFile, StackedConfig, get_xdg_config_home_path
+from dulwich.config import ConfigFile, StackedConfig
 
+from nokv.client.versions.git.asking import Settings, ask_git, rules_file
 from nokv.client.versions.git.path_rules import RULES_BYTES_MAX
 
-_FALSE = (b"false", b"no", b"off", b"0")
+_FALSE = (b"false", b"no", b"off", b"0", b"")
 
 
 class UserSettings:
-    """Reads the global files of this machine. Raises ValueError or OSError if it cannot."""
+    """Asks git on this machine. Raises ValueError or OSError if it cannot.
 
-    def __init__(self, repository: ConfigFile) -> None:
-        self._config = StackedConfig([repository, *StackedConfig.default_backends()])
-        self.ignores = self._file(b"excludesfile", "ignore")
-        self.attributes = self._file(b"attributesfile", "attributes")
-        self.hooks = self._value(b"core", b"hookspath")
-        self.converts_lines = self._value(b"core", b"autocrlf").lower() not in (b"", *_FALSE)
-        self.has_modes = self._value(b"core", b"filemode").lower() not in _FALSE
-        self.author = b"%b <%b>" % (self._user(b"name") or b"nokv", self._user(b"email"))
+    Args:
+        repository: the original's config. It is needed only if git cannot read it.
+        top: the original's working tree, if this machine shows it.
+    """
 
-    def _value(self, section: bytes, key: bytes) -> bytes:
-        with suppress(KeyError):
-            return self._config.get((section,), key)
+    def __init__(self, repository: ConfigFile, top: Path | None) -> None:
+        values = ask_git(top)
+        if values is None:
+            values = _flat(*reversed(StackedConfig.default_backends()), repository)
+        elif top is None:
+            values |= _flat(repository)
+        self.ignores = _contents(rules_file(values, "ignore", top))
+        self.attributes = _contents(rules_file(values, "attributes", top))
+        self.hooks = values.get(b"core.hookspath", b"")
+        self.converts_lines = values.get(b"core.autocrlf", b"").lower() not in _FALSE
+        self.has_modes = values.get(b"core.filemode", b"true").lower() not in _FALSE
+        name = _author(values, b"name") or b"nokv"
+        self.author = b"%b <%b>" % (name, _author(values, b"email"))
+
+
+def _flat(*configs: ConfigFile) -> Settings:
+    return {
+        b".".join((*section, key)).lower(): value
+        for config in configs
+        for section in config.sections()
+        for key, value in config.items(section)
+    }
+
+
+def _author(values: Settings, key: bytes) -> bytes:
+    text = os.environb.get(b"GIT_AUTHOR_" + key.upper())
+    text = text or values.get(b"author." + key) or values.get(b"user." + key, b"")
+    if not text and key == b"email":
+        text = os.environb.get(b"EMAIL", b"")
+    return re.sub(rb"[<>\n\0]", b"", text).strip()
+
+
+def _contents(path: Path) -> bytes:
+    if not path.is_file():
         return b""
-
-    def _user(self, key: bytes) -> bytes:
-        text = os.environb.get(b"GIT_AUTHOR_" + key.upper()) or self._value(b"user", key)
-        return re.sub(rb"[<>\n\0]", b"", text).strip()
-
-    def _file(self, key: bytes, default: str) -> bytes:
-        named = os.fsdecode(self._value(b"core", key)) or get_xdg_config_home_path("git", default)
-        path = Path(os.path.expanduser(named))  # noqa: PTH111 - never raises
-        if not path.is_file():
-            return b""
-        with path.open("rb") as file:
-            return file.read(RULES_BYTES_MAX)
+    with path.open("rb") as file:
+        return file.read(RULES_BYTES_MAX)

@@ -312,7 +312,7 @@ class _Attempt(_Pinning):
         tree = await planner()
         await self._check_source(states, view, tops[-1])
         tree.conflicts.raise_remaining(tops[0])
-        result = await self._result(tree, rules)
+        result = await self._result(tree, rules, tops[0])
         plan = self._steps(sides, At())
         ways = self._ways_in_place(plan)
         if not ways and (rebuilt := await self._rebuild(tree, plan, sides, planner)):
@@ -484,7 +484,7 @@ class _Attempt(_Pinning):
     def _checks(self, plan: Steps) -> tuple[Check, ...]:
         return (*plan.checks, *(self._git.checks if self._git else ()))
 
-    async def _result(self, tree: MergedTree, rules: Policy) -> MergeResult:
+    async def _result(self, tree: MergedTree, rules: Policy, target: str) -> MergeResult:
         """Return the result of a dry run."""
         merged = (one for one in self._files if one.text is not None)
         texts = sorted((slot_path(slot), one.text or b"") for one in merged for slot in one.final)
@@ -498,7 +498,9 @@ class _Attempt(_Pinning):
             ignored=tree.files.states.ignored.inherited,
             left_out=self._left_out,
             texts=tuple(texts),
-            repositories=await self._git.reports(changes, self._skipped) if self._git else (),
+            repositories=await self._git.reports(changes, self._skipped, target)
+            if self._git
+            else (),
             skipped=self._skipped,
             warnings=warnings,
         )

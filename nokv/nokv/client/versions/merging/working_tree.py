@@ -13,6 +13,7 @@ from functools import cache, partial
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.client.paths import decode_name, encode_name
+from nokv.client.versions.git.asking import local_tree
 from nokv.client.versions.git.config import CONFIG_BYTES_MAX, parse_config, value_of
 from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index, shared_name
 from nokv.client.versions.git.path_rules import PathRules, prefixes
@@ -124,7 +125,8 @@ class WorkingTree:
             return self._contents(whole, limit) if is_there else b""
 
         try:
-            settings = UserSettings(parse_config(read(b".git/config", CONFIG_BYTES_MAX)))
+            config = parse_config(read(b".git/config", CONFIG_BYTES_MAX))
+            settings = UserSettings(config, local_tree(self.loader.core, directory or "/"))
         except (ValueError, OSError) as error:
             raise _unknown(error) from None
         hooks = posixpath.join(f"{directory}/", os.fsdecode(settings.hooks) or ".git/hooks")

@@ -13,6 +13,7 @@ from nokv import errors
 from nokv.client.versions.fetching import local_writer
 from nokv.client.versions.fetching.branch import Branch
 from nokv.client.versions.fetching.local_writer import LocalWriter
+from nokv.client.versions.git import asking
 from nokv.types.values import Caller
 
 CLONE = "mv .git ../first; rm a; git clone -q file://$PWD/../first ."
@@ -141,3 +142,29 @@ def test_the_locks_and_changes_of_git_are_respected(fs, monkeypatch):
     with pytest.raises(errors.LockHeld):
         fs.runs.fetch("fix")
     assert sh(f"rm .git/{ref}.lock; git show {ref}:a") == "1"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        'git config --global "includeIf.gitdir:$PWD/.path" ~/work',
+        "git config --global includeIf.onbranch:main.path work",
+        "git config include.path ../../home/work",
+    ],
+)
+def test_a_fetch_follows_the_included_settings(fs, script, monkeypatch, tmp_path):
+    (tmp_path / "home").mkdir()
+    (tmp_path / "home/work").write_text("[author]\nname = Work\n[core]\nexcludesFile = ../rules")
+    (tmp_path / "rules").write_text(".env")
+    monkeypatch.setenv("HOME", f"{tmp_path}/home")
+    sh(f"unset GIT_CONFIG_GLOBAL; {script}")
+    fs.write_bytes(f"{worked(fs).copy}/.env", b"secret")
+    fs.runs.fetch("fix")
+    assert sh("git show --format=%an --name-only nokv/fix/work").split() == ["Work", "a"]
+
+
+def test_a_fetch_needs_no_git(fs, monkeypatch):
+    sh("git config user.name Local")
+    monkeypatch.setattr(asking, "SYSTEM_PATH", "/absent")
+    worked(fs)
+    assert sh(f"git show -s --format=%an {fs.runs.fetch('fix').commit}") == "Local"

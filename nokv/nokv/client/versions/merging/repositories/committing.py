@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
 from typing import Final
 
 from nokv.client.paths import decode_name, encode_name
@@ -26,14 +27,17 @@ class MergedPaths:
         tree: the path of the working tree, with a final slash.
         folders: the merge's source and target.
         sides: the repository.
+        local: the target's working tree, if this machine shows it.
     """
 
-    def __init__(self, tree: bytes, folders: Sequence[Folder], sides: Sides) -> None:
+    def __init__(
+        self, tree: bytes, folders: Sequence[Folder], sides: Sides, local: Path | None
+    ) -> None:
         self._tree, self._folders = tree, folders
         theirs, self._ours = ({entry[0] for entry in one.index.entries} for one in sides[1:])
         self._known = self._ours | {one[:-1] for path in self._ours for one in prefixes(path)}
         self._tracked = self._ours | theirs
-        ignores = UserSettings(sides.target.config).ignores
+        ignores = UserSettings(sides.target.config, local).ignores
 
         def rules(folder: Folder) -> PathRules:
             return PathRules(lambda path, limit: folder.read(tree + path, limit), ignores, b"")

@@ -17,6 +17,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.git import layout
+from nokv.client.versions.git.asking import local_tree
 from nokv.client.versions.git.config import harmless_part
 from nokv.client.versions.git.folder import is_file
 from nokv.client.versions.merging.file_conflicts import attributes_of
@@ -156,16 +157,20 @@ class GitMerge:
     # ------------------------------------------------------------ the result
 
     async def reports(
-        self, changes: tuple[Difference, ...], skipped: tuple[str, ...]
+        self, changes: tuple[Difference, ...], skipped: tuple[str, ...], top: str
     ) -> tuple[GitRepository, ...]:
-        """Describe what happens to each repository."""
+        """Describe what happens to each repository. `top` is the path of the target."""
+
+        def local(tree: bytes) -> Path | None:
+            return local_tree(self._states.loader.core, f"{top}/{decode_name(tree)}")
+
         source, target = (
             PinnedFolder(self._reading, self._places.whole, side, self._states.item(side, TOP))
             for side in (SOURCE, TARGET)
         )
         stored = (*self._states.ignored.stored, *self._policy.left_out)
         ignored = Patterns((), [decode_name(one) for one in stored if one != UNFOLLOWED])
-        files = WorkingFiles(source, target, changes, ignored, frozenset(skipped))
+        files = WorkingFiles(source, target, changes, ignored, frozenset(skipped), local)
         found = [
             await self._read(one, partial(describe, one, self._commits.get(one), files))
             for one in self._places.repositories

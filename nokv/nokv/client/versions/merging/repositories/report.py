@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import posixpath
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from itertools import islice
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from dulwich.objects import Commit
@@ -45,6 +46,8 @@ class WorkingFiles(NamedTuple):
     changes: tuple[Difference, ...]
     ignored: Patterns
     skipped: frozenset[str]
+    local: Callable[[bytes], Path | None]
+    """Returns where this machine shows a working tree of the target."""
 
     def omits(self, path: bytes) -> bool:
         """Return whether this merge or an earlier one leaves a file out."""
@@ -177,7 +180,9 @@ class _History:
         read, files = ("read the commits", f"{git} log -p ..{own[0]}"), self._files
         try:
             committed = [path for path in self._committed if not files.omits(tree + path)]
-            paths = MergedPaths(tree, (files.source, files.target), self._commits.sides)
+            paths = MergedPaths(
+                tree, (files.source, files.target), self._commits.sides, files.local(tree)
+            )
             stage, squash = paths.commands(git, files.changes, committed)
         except (ValueError, ResultTooLarge, PermissionError):
             return read, ("choose the files to commit", f"{git} add -i && {git} commit")
