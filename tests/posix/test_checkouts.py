@@ -91,3 +91,23 @@ def test_the_settings_for_a_folder_count_in_a_mount(shell):
         nokv run --merge work --skip-ignored >&2; nokv ls /work
         cd; rm -r $M/work; nokv run --discard work >&2
     """) == ["a", "b", ".git", "a", "b"]
+
+
+@pytest.mark.parametrize("options", ["", "--sandbox"])
+def test_git_asks_no_monitor_of_the_original(shell, options):
+    assert shell(f"""
+        git init -q; commit a 0; git config core.fsmonitor 'printf "token\\0" #'
+        git config index.recordEndOfIndexEntries true; git config index.threads 2
+        git update-index --fsmonitor-valid a; grep -c FSMN .git/index
+        nokv run --upload {options} -- sh -c 'grep -c FSMN .git/index
+            git status -s; git status -s; echo 12 > a; git status -s'
+    """) == ["1", "0", "M", "a"]
+
+
+def test_a_sandbox_has_its_own_store_at_the_recorded_path(shell):
+    assert shell("""
+        git init -q; mkdir -p node_modules /mnt/store/v10
+        echo 'storeDir: /mnt/store/v10' > node_modules/.modules.yaml
+        nokv run --upload --sandbox -- sh -c 'cd $pnpm_config_store_dir; touch own; pwd; ls'
+        ls /mnt/store
+    """) == ["/mnt/store", "own", "v10"]

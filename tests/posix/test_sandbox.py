@@ -191,7 +191,7 @@ def test_there_are_no_keyrings(repo: Namespace) -> None:
 
 @pytest.mark.mount
 def test_a_marked_copy_confines_further_commands(repo: Namespace, fs: nokv.Client) -> None:
-    look = "echo ${KEY:-unset} $(ls ~) $(ls ../..) $(cat a)"
+    look = "echo ${KEY:-unset} $(ls ~/kept 2>/dev/null) $(ls ../..) $(cat a)"
     shown = repo.shell(f"""
         export KEY=given SHELL=/bin/sh
         {BOX} --from $P --on /srv --name a --home ~/agent {sh("echo new > src/a; touch ~/kept")}
@@ -199,7 +199,7 @@ def test_a_marked_copy_confines_further_commands(repo: Namespace, fs: nokv.Clien
         echo '{look}' | {RUN} --shell a
         {RUN} --resume a --accept-if-ok echo ran || echo $?
         {RUN} --resume a --merge-if-ok true; cat a""")
-    assert shown.splitlines() == ["given kept repo new", "unset repo new", "2", "new"]
+    assert shown.splitlines() == ["given /mnt/home/kept repo new", "unset repo new", "2", "new"]
     assert fs.runs.status("a")[:5] == ("succeeded", 0, True, True, True)
 
 
@@ -219,6 +219,55 @@ def test_git_adds_what_it_adds_outside(repo: Namespace) -> None:
         echo .env > ~/ignore; git config --global core.excludesFile '~/ignore'
         git config --global a.secret hidden; {BOX} {work}""")
     assert shown.split() == ["model", "6"]
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("home", ["", "--home ~/agent"])
+@pytest.mark.parametrize("read", ["", "--read ~/.gitconfig"])
+def test_git_needs_no_system_config_and_no_hidden_file(repo, home: str, read: str) -> None:
+    work = sh("""
+        export GIT_CONFIG_NOSYSTEM=1; printf '1\\r\\n' | tee src/a > .env
+        git add .; git commit -qm a; git show --format=%ae --name-only; git cat-file -s @:src/a
+        git config a.b || echo hidden""")
+    shown = repo.shell(f"""
+        cd $R; git init -q; echo .env > ~/ignore; echo '* text' > ~/attributes
+        git config -f ~/work core.excludesFile '~/ignore'; git config -f ~/work user.email work
+        git config -f ~/work core.attributesFile '~/attributes'; git config --global a.b shown
+        git config --global "includeIf.gitdir:$R/.path" work; {BOX} {home} {read} {work}""")
+    assert shown.split() == ["work", "src/a", "2", "shown" if read else "hidden"]
+
+
+@pytest.mark.mount
+def test_the_git_settings_of_a_home_take_precedence(repo: Namespace) -> None:
+    shown = repo.shell(f"""
+        mkdir -p ~/agent/.config/git; git config -f ~/agent/.config/git/config user.name own
+        cd $R; {BOX} --home ~/agent git config --global user.email own@example.org
+        {BOX} --home ~/agent {sh("git config user.name; git config user.email")}""")
+    assert shown.split() == ["own", "own@example.org"]
+
+
+@pytest.mark.mount(keep=1)
+def test_copies_share_a_home_but_no_conversation(repo: Namespace) -> None:
+    box = f"{BOX} --home ~/agent --conversations ~/.own/chats"
+    talk = sh("""
+        for folder in ~/.codex/sessions ~/.own/chats $CODEX_SQLITE_HOME ~/.codex
+        do echo $0 >> $folder/said; done; find ~ -name said | xargs cat | sort | uniq | xargs""")
+    shown = repo.shell(f"""
+        cd $R; {box} --name a {talk} one; {box} --name b {talk} two; rm ~/agent/.codex/said
+        {box} --resume a {talk} more; rm ~/agent/.codex/said; {RUN} --discard a >&2
+        {box} --name a {talk} later; find ~/agent -name said | xargs cat | sort -u | xargs""")
+    assert shown.splitlines() == ["one", "one two", "more one", "later", "later two"]
+
+
+@pytest.mark.mount
+def test_a_home_is_at_the_usual_path_and_shows_only_grants(repo: Namespace) -> None:
+    look = sh("echo $HOME; cat ~/bin/tool ~/agent/new; ! cat ~/diary; ! touch ~/store/a")
+    shown = repo.shell(f"""
+        ln -s home /mnt/link; export HOME=/mnt/link; mkdir ~/bin ~/store ~/agent
+        echo granted > ~/store/a; ln -s ../store/a ~/bin/tool; echo a > ~/diary; cd $R
+        {BOX} --home ~/agent --read ~/bin/tool --read ~/store {sh("echo kept > ~/new")}
+        {BOX} --home ~/agent --read ~/bin/tool --read ~/store {look}""")
+    assert shown.split() == ["/mnt/link", "granted", "kept"]
 
 
 @pytest.mark.mount

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import pwd
 import shutil
 import signal
 import stat
@@ -26,22 +27,31 @@ FOLDERS: Final = (
     ("emacs", "XDG_RUNTIME_DIR", "/run/user/{uid}", "emacs"),
     ("emacs", "TMPDIR", "/tmp", "emacs{uid}"),  # noqa: S108
     ("gradle", "GRADLE_USER_HOME", "~/.gradle", "daemon"),
+    ("watchman", "TMPDIR", "/tmp", "{user}-state"),  # noqa: S108
+    ("watchman", "XDG_STATE_HOME", "~/.local/state", "watchman"),
+    ("watchman", "", "/usr/local/var/run/watchman", "{user}-state"),
 )
 """Where clients find a server: the program, a variable with its default, and a folder in that."""
 
 
 def find_folders(command: Sequence[str], home: str, variables: Mapping[str, str]) -> list[Path]:
     """Return the folders of the programs that this user has, or that the command names."""
-    rows = []
+    rows, user = [], variables.get("USER") or _user_name()
     for program, variable, default, name in FOLDERS:
         above = variables.get(variable) or default.format(uid=os.geteuid()).replace("~", home)
-        rows.append((program, Path(above, name.format(uid=os.geteuid()))))
+        rows.append((program, Path(above, name.format(uid=os.geteuid(), user=user))))
     used = {
         program
         for program, folder in rows
         if os.path.lexists(folder) or shutil.which(program) or program in " ".join(command)
     }
     return [folder for program, folder in rows if program in used]
+
+
+def _user_name() -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(os.geteuid()).pw_name
+    return ""
 
 
 def hide(folder: Path) -> None:

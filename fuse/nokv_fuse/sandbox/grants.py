@@ -11,6 +11,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 from nokv.errors import InvalidArgument
 from nokv.wire.address import parse_address
+from nokv_fuse.sandbox.conversations import parse_folder
 from nokv_fuse.sandbox.destinations import Endpoint
 
 
@@ -38,6 +39,7 @@ class Grants(NamedTuple):
     allow: Sequence[Endpoint] = ()
     proxy: Upstream | None = None
     publish: Sequence[Published] = ()
+    conversations: Sequence[str] = ()
 
     def plus(self, more: Grants) -> Grants:
         """Return the grants of both. `more` decides where only one value is possible."""
@@ -48,6 +50,7 @@ class Grants(NamedTuple):
             [*self.allow, *more.allow],
             more.proxy or self.proxy,
             list({one.inside: one for one in (*self.publish, *more.publish)}.values()),
+            [*self.conversations, *more.conversations],
         )
 
 
@@ -84,4 +87,5 @@ PARSERS: Final[dict[str, Callable[[str], object]]] = {
     "allow": _parse_endpoint,
     "proxy": _parse_upstream,
     "publish": _parse_published,
+    "conversations": parse_folder,
 }

@@ -20,6 +20,7 @@ from nokv.errors import ConfigError, UsageError
 from nokv.wire.address import is_loopback
 from nokv_fuse.process import user_servers
 from nokv_fuse.process.mount_namespace import Program, hint_for_namespaces
+from nokv_fuse.process.tool_settings import tool_variables
 from nokv_fuse.sandbox import environment, published_ports, routes
 from nokv_fuse.sandbox.destinations import Destinations, Endpoint
 from nokv_fuse.sandbox.files import Files
@@ -37,7 +38,9 @@ MS_BIND: Final = 4096
 DEVICES: Final = ("null", "zero", "full", "random", "urandom", "tty")
 """The devices that bwrap shares with the machine."""
 
-INPUT, STARTED, ARGUMENTS, FILTER, GIT_CONFIG, GIT_IGNORE = range(3, 9)
+INPUT, STARTED, GIT_INCLUDE, ARGUMENTS, FILTER, GIT_CONFIG, GIT_IGNORE, GIT_ATTRIBUTES = range(
+    3, 11
+)
 """The descriptors that bwrap gets after the standard streams. The command gets none of them."""
 
 ISOLATION: Final = (
@@ -45,25 +48,39 @@ ISOLATION: Final = (
     *("--die-with-parent", "--new-session", "--seccomp", str(FILTER)),
     *("--proc", "/proc", "--dev", "/dev"),
     *("--file", str(GIT_CONFIG), environment.GIT_CONFIG),
-    *("--file", str(GIT_IGNORE), environment.GIT_IGNORE),
+    *("--file", str(GIT_IGNORE), "/etc/gitignore"),
+    *("--file", str(GIT_ATTRIBUTES), "/etc/gitattributes"),
 )
 """The shared network is the supervisor's, which has only loopback."""
 
-LAUNCH: Final = f'echo >&{STARTED} && exec "$@" <&{INPUT} {INPUT}<&- {STARTED}>&-'
+LAUNCH: Final = f'echo >&{STARTED} && exec "$@" <&{INPUT} {INPUT}<&- {STARTED}>&- {GIT_INCLUDE}<&-'
 """Reports that the sandbox is complete; the kernel adds the command's pid to that message.
 Until then, standard input is the terminal for setsid(1)."""
 
 
 class Confined(Program):
-    """A program in a sandbox. Start it in the block of `confining`."""
+    """A program in a sandbox. Start it in the block of `confining`.
+
+    `top` is the original's working tree, in which git has the user's settings.
+    """
 
     is_confined = True
 
     def __init__(
-        self, command: list[str], source: str, directory: str, flags: int, grants: Grants
+        self,
+        command: list[str],
+        source: str,
+        directory: str,
+        flags: int,
+        grants: Grants,
+        top: Path | None = None,
     ) -> None:
         self._grants = grants
         self._variables = environment.inherited(grants.env)
+        configs = environment.granted_git_configs(grants.read)
+        if configs:
+            self._variables.setdefault("GIT_CONFIG_GLOBAL", environment.GIT_CONFIG)
+        git_files = environment.git_files(top, configs)
         self._forwarded = {_inside(*one): one for one in grants.allow if is_loopback(one[0])}
         if both := {one.inside for one in grants.publish} & {port for _, port in self._forwarded}:
             message = f"--allow and --publish both need port {min(both)} of the sandbox"
@@ -82,9 +99,10 @@ class Confined(Program):
         arguments, self._to_bwrap = os.pipe()
         self._passed = [
             *(terminal or [stdin]),
-            *(stdout, stderr, stdin, started.detach(), arguments),
+            *(stdout, stderr, stdin, started.detach()),
+            *(_readable(environment.GIT_INCLUDE), arguments),
             _readable(build_filter(os.uname().machine, is_root=not os.geteuid())),
-            *map(_readable, environment.git_files()),
+            *map(_readable, git_files),
         ]
         launch = [*bwrap, *session, "/bin/sh", "-c", LAUNCH, "sandbox", *command]
         super().__init__(launch, source, directory, flags)
@@ -99,13 +117,20 @@ class Confined(Program):
             ConfigError: bwrap has failed, so the command has not run.
         """
         listeners = [socket.socket(fileno=fd) for fd in self._prepared]
-        own = environment.own_variables(str(files.home), listeners[-1].getsockname()[1])
-        self._arguments = [*ISOLATION, *files.arguments(self._directory), "--remount-ro", "/"]
+        own = environment.own_variables(listeners[-1].getsockname()[1]) | files.variables
+        self._arguments = [*ISOLATION, *files.arguments(self._directory)]
+        if files.needs_git_include:
+            self._arguments += [
+                "--file",
+                str(GIT_INCLUDE),
+                str(files.home / environment.GIT_GLOBAL),
+            ]
+        self._arguments += ["--remount-ro", "/"]
         if not os.geteuid():  # it owns the sysctls. Others write uid_map for an inner sandbox
             self._arguments += ["--remount-ro", "/proc"]
         if os.access("/proc/keys", os.F_OK):
             self._arguments += ["--ro-bind", os.devnull, "/proc/keys"]
-        for pair in (own | self._variables).items():
+        for pair in (own | self._variables | tool_variables(self._variables, files.store)).items():
             self._arguments += ["--setenv", *pair]
         asyncio.get_running_loop().add_reader(self._started.fileno(), self._note_start)
         ends = dict(zip(listeners, [*self._forwarded.values(), None], strict=True))

@@ -6,7 +6,9 @@ import argparse
 import asyncio
 import os
 import signal
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -137,15 +139,19 @@ async def _read_resumed(options: argparse.Namespace) -> None:
 
 def _program(options: argparse.Namespace, place: Place) -> Program:
     from nokv_fuse.process.mount_namespace import Program, VisibleProgram
+    from nokv_fuse.process.tool_settings import pnpm_store, tool_variables
 
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
     common = source, place.directory, _restrictions(place.directory)
     if not options.sandbox:
+        os.environ.update(tool_variables(os.environ, pnpm_store(options.checkout)))
         return (VisibleProgram if options.path else Program)(options.command, *common)
     from nokv_fuse.sandbox.program import Confined
 
     grants, command = run_sandbox.gather_grants(options, place.directory)
-    return Confined(command, *common, grants)
+    return Confined(
+        command, *common, grants, run_checkout.top_of(Path(options.checkout or place.cwd))
+    )
 
 
 def _note_repository(copied: Path, *, is_confined: bool) -> None:
@@ -259,7 +265,7 @@ async def _run_in_copy(
     if options.path:  # the mount has nothing but the copy
         below = ()
     command, sandboxed = options.command, program.is_confined
-    sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else nullcontext()
+    sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else None
     run = resumed or await (
         run_checkout.start(fs, options, sandboxed=sandboxed)
         if options.checkout
@@ -271,7 +277,7 @@ async def _run_in_copy(
     before = await fs.runs.status(run.name) if options.shell else None
     working = fs.runs.working(run.name, () if before else command, sandboxed=sandboxed)
     try:
-        async with working as work, sandbox:
+        async with working as work, sandbox(fs, run) if sandbox else nullcontext():
             if resumed and not sandboxed and (await fs.runs.status(run.name)).is_sandboxed:
                 raise NotPermitted(f"copy {run.name} has just been sandboxed", hint="try again")
             code, is_lost = await _serve(program, fs, mount, run, place, below, options)
@@ -291,19 +297,18 @@ async def _sandbox(
     options: argparse.Namespace,
     place: Place,
     below: tuple[bytes, ...],
-) -> AbstractAsyncContextManager[None]:
+) -> Callable[[AsyncClient, Run], AbstractAsyncContextManager[None]]:
     """Check the grants, and return the block in which a confined program runs."""
     from nokv_fuse.sandbox.program import Confined
 
     assert isinstance(program, Confined)
     files = run_sandbox.find_files(fs.core, options, place.directory, place.shown(below))
     files.need_program(options.command[0], place.start(below))
-    for python in ".venv/bin/python", "venv/bin/python":  # uv and pyenv keep theirs in the home
-        try:
-            files.need_program(python, str(place.shown(below)))
-        except UsageError as error:
-            output.warn(error.message, error.hint)
-    return program.confining(files, await run_sandbox.find_destinations(fs.core, options))
+    for error in files.hidden_tools(place.shown(below)):
+        output.warn(error.message, error.hint)
+    files.prepare_home()  # a refusal must leave no copy
+    destinations = await run_sandbox.find_destinations(fs.core, options)
+    return partial(run_sandbox.confining, program, files, destinations)
 
 
 async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) -> int:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 import json
 import os
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -19,12 +20,14 @@ from nokv.user_folders import user_folder
 from nokv.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
 
 if TYPE_CHECKING:
-    from nokv.client.inner import Core
+    from nokv.client import AsyncClient
+    from nokv.client.inner import Core, Run
     from nokv_fuse.sandbox.destinations import Destinations, Endpoint
     from nokv_fuse.sandbox.files import Files
     from nokv_fuse.sandbox.grants import Grants
+    from nokv_fuse.sandbox.program import Confined
 
-GRANTS: Final = ("read", "home", "env", "allow", "proxy", "publish")
+GRANTS: Final = ("read", "home", "env", "allow", "proxy", "publish", "conversations")
 
 SECRETS: Final = ("NOKV_TOKEN", "NOKV_CLUSTER_TOKEN")
 SECRET_FILES: Final = (
@@ -61,6 +64,12 @@ def add_sandbox(parser: argparse._ActionsContainer) -> None:
         ("--env", filled, "NAME", "give it this environment variable"),
         ("--allow", partial(_parse, "allow"), "HOST:PORT", "let it connect to this server"),
         ("--publish", partial(_parse, "publish"), "[OUTSIDE:]PORT", "show its port on 127.0.0.1"),
+        (
+            "--conversations",
+            partial(_parse, "conversations"),
+            "DIR",
+            "keep this folder of its home for each copy, as for the known agents",
+        ),
     ):
         parser.add_argument(
             flag, action="append", type=kind, default=[], metavar=metavar,
@@ -129,6 +138,7 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
     Raises:
         UsageError: the command would get a credential, another mount, or the state of NoKV.
     """
+    from nokv_fuse.process.tool_settings import pnpm_store
     from nokv_fuse.sandbox.files import Files
 
     keys = () if core.caller.token else STORE_SECRETS.get(core.volume.kind, ())
@@ -146,7 +156,21 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
     if path := _grants_file():  # it may be a link into a folder of dotfiles
         protected[_real(path)] = "which has your grants"
     protected |= project
-    return Files(copy, options.read, options.home or "", protected)
+    home, store = options.home or "", pnpm_store(options.checkout)
+    return Files(copy, options.read, home, protected, options.conversations, store)
+
+
+@asynccontextmanager
+async def confining(
+    program: Confined, files: Files, destinations: Destinations, fs: AsyncClient, run: Run
+) -> AsyncIterator[None]:
+    """Give a program the conversations of its copy, and serve its sandbox during the block."""
+    from nokv_fuse.sandbox.conversations import place_of
+
+    if files.kept:
+        files.prepare_home(await place_of(fs, run, files.kept))
+    async with program.confining(files, destinations):
+        yield
 
 
 def _real(path: str | Path) -> Path:

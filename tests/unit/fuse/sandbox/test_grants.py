@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nokv.errors import UsageError
+from nokv_fuse.sandbox.conversations import parse_folder
 from nokv_fuse.sandbox.files import Files
 
 
@@ -48,3 +49,35 @@ def test_the_hint_grants_all_that_a_program_needs(tmp_path: Path) -> None:
     named = shlex.split(raised.value.hint)[2::2]
     assert named == [str(tmp_path / name) for name in ("local/bin/agent", "venv", "python")]
     files(*named).need_program("local/bin/agent", str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    "link", [".codex", ".codex/sessions", ".conversations", ".config/git/config", "python", "code"]
+)
+def test_no_link_leads_to_a_mount_point(link: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Path("python").touch()
+    Path("home", link).parent.mkdir(parents=True, exist_ok=True)
+    Path("home", link).symlink_to(tmp_path / "venv/lib")
+    with pytest.raises(UsageError):
+        Files(tmp_path / "code/copy", ["python"], "home", {}).prepare_home(Path("place"))
+    assert not any(Path("venv/lib").iterdir())
+
+
+@pytest.mark.parametrize("text", ["~", "~/", "/etc", "../a", "a/../..", "~/$USER", "."])
+def test_conversations_are_below_the_home(text: str) -> None:
+    assert parse_folder("~/.a/b") == parse_folder(f"{Path.home()}/.a/b/") == ".a/b"
+    with pytest.raises(ValueError, match="home"):
+        parse_folder(text)
+
+
+def test_the_hidden_tools_of_a_project_are_named(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", f"{tmp_path}/local/bin")
+    monkeypatch.setenv("RUSTUP_HOME", f"{tmp_path}/venv")
+    for name in "Cargo.lock", "local/bin/rustup", "local/bin/pnpm":
+        Path(name).touch(0o755)
+    Path("local/bin/cargo").symlink_to("rustup")
+    [warning] = files().hidden_tools(tmp_path)
+    named = shlex.split(warning.hint)[2::2]
+    assert named == [f"{tmp_path}/local/bin", f"{tmp_path}/venv"]
+    assert not list(files(*named).hidden_tools(tmp_path))

@@ -37,10 +37,12 @@ def test_each_grant_is_read(encoding: str) -> None:
         env = "KEY"
         allow = ["Model:80"]
         proxy = "proxy:3128"
+        conversations = "~/.a/chats"
         publish = [5173, "0:80"]"""
     FILE.write_text(text, encoding, newline="\r\n")
     files, ports = (["/home/a/b", "/home/a/c"], "/d"), [Published(5173, 5173), Published(80, 0)]
     grants = Grants(*files, ["KEY"], [("model", 80)], Upstream(("proxy", 3128)), ports)
+    grants = grants._replace(conversations=[".a/chats"])
     assert read_entries(FILE) == {"a": grants}
     more = grants.plus(Grants(home="/e", env=["B"], publish=[Published(80, 81)]))
     assert more == grants._replace(home="/e", env=["KEY", "B"], publish=[ports[0], (80, 81)])

@@ -14,12 +14,14 @@ from typing import Final, NamedTuple
 from nokv.client.entries import st_ino
 from nokv.client.versions.checkouts.scan import GIT, MTIME, Scanner
 from nokv.client.versions.checkouts.update import Manifest
-from nokv.client.versions.git.index import entry_offsets
+from nokv.client.versions.git.index import HEADER_BYTES, entry_offsets, extensions
 from nokv.errors import InvalidArgument
 from nokv.types.values import Caller
 
 _STATUS: Final = struct.Struct(">10I")
 """Begins an entry: ctime and mtime in two parts each, device, inode, mode, uid, gid and size."""
+_DROPPED: Final = (b"FSMN", b"EOIE")
+"""The files that a monitor of the checkout takes for unchanged, and a hash of the extensions."""
 _LOW: Final = 0xFFFFFFFF
 _SECOND: Final = 10**9
 
@@ -72,8 +74,8 @@ def index_for_copy(
     The others keep their local inode, so git compares their contents. Raises ValueError.
     """
     digest, written_ns = hashlib.new(index.hash_name), stored[index.path].stamp[MTIME]
-    made = bytearray(data[: -digest.digest_size])
-    for path, at, _, _ in entry_offsets(data, digest.digest_size):
+    made, end = bytearray(data), HEADER_BYTES
+    for path, at, _, end in entry_offsets(data, digest.digest_size):  # noqa: B007 - the last one counts
         if (one := stored.get(index.prefix + path)) is None or not one.inode:
             continue
         c_s, c_ns, m_s, m_ns, device, inode, mode, _, _, size = _STATUS.unpack_from(data, at)
@@ -84,5 +86,7 @@ def index_for_copy(
             (c_s, c_ns), inode = divmod(one.ctime_ns, _SECOND), st_ino(view, one.inode) & _LOW
             status = c_s, c_ns, m_s, m_ns, device, inode, mode, owner.uid, owner.gid, size
             _STATUS.pack_into(made, at, *status)
+    rest = extensions(data, end, digest.digest_size)
+    made[end:] = b"".join(one for one in rest if not one.startswith(_DROPPED))
     digest.update(made)
     return bytes(made) + digest.digest()
