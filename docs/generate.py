@@ -209,7 +209,7 @@ VALUES: tuple[type[Any], ...] = (
     *(client.Timeline, client.PathState, client.Restored, client.RecentWrites),
     *(client.Listed, client.Losses, client.Removal, client.Restore),
     *(client.Draft, client.Held),
-    *(client.ExportResult, client.Exported, client.Fetched),
+    *(client.ExportResult, client.Exported, client.Fetched, client.CopyState, client.Rewound),
     *(client.Space, client.Retainer),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),

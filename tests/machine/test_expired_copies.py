@@ -26,13 +26,14 @@ def returns(rng: random.Random) -> bool:
         return rng.choice([usual] * 6 + [*others])
 
     shard, top, other = Shard(), At(), At(path=(b"d",))
-    shard.world.apply([internal(c.RaiseFormat(mostly(STATE_FORMAT, 25)))])
+    shard.world.apply([internal(c.RaiseFormat(mostly(STATE_FORMAT, 25, 30)))])
     shard.do(c.Mkdir(top, b"d", 0o777), Clone(other, top, b"a"))
     name = mostly("run-0-a", "run-1-a", "run-0-b")
     shard.send(SnapshotCreate(At(path=(b"a",)), name, b"/d", 10**9), mostly(ROOT, ALICE))
-    shard.world.apply([internal(ExpireSnapshots(9))], cluster_step=2 * 10**9)
+    if rng.random() < 0.5:  # otherwise it is discarded
+        shard.world.apply([internal(ExpireSnapshots(9))], cluster_step=2 * 10**9)
     entry = shard.do(Trash(top, b"a")).value
-    shard.do(SnapshotCreate(other, mostly("free", "run-0-a"), b"/d", 10**18))
+    shard.send(SnapshotCreate(other, mostly("free", "run-0-a"), b"/d", 10**18), ROOT)
     shard.world.apply([internal(c.Reap(9))], cluster_step=mostly(1, 10**16))
     place = mostly(None, top, other), mostly(b"", b"b", b"no name")
     shard.do(RestoreTrash(entry.view, entry.trash, *place))

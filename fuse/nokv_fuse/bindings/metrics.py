@@ -28,6 +28,13 @@ READ: Final = Opcode.READ
 WRITE: Final = Opcode.WRITE
 """Aliases, because access to a member of an enum is slow in Python 3.11."""
 
+CHANGING: Final = (
+    *(Opcode.CREATE, Opcode.MKNOD, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK),
+    *(Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2),
+    *(Opcode.WRITE, Opcode.FALLOCATE, Opcode.COPY_FILE_RANGE),
+    *(Opcode.SETATTR, Opcode.SETXATTR, Opcode.REMOVEXATTR),
+)
+
 
 class Metrics:
     """Counts the requests of one mount. Each costs a few additions."""
@@ -70,6 +77,10 @@ class Metrics:
     def unanswered(self) -> set[int]:
         """Return the numbers of the running requests, except for those that wait for a lock."""
         return {unique for unique, (opcode, _) in self._begun.items() if opcode != Opcode.SETLKW}
+
+    def changing_requests(self) -> int:
+        """Return how many answered requests were of the kinds that change files."""
+        return sum(sum(self._durations[one].counts) for one in CHANGING if one in self._durations)
 
     def stats(self, fs: Filesystem) -> Stats:
         """Return all figures. Does not ask the cluster."""

@@ -7,7 +7,7 @@ import errno
 import json
 import logging
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -182,12 +182,13 @@ async def answer(
     shows_snapshots: bool = True,
     succession: Succession | None = None,
     stopper: Stopper | None = None,
+    beside: Callable[[Mount, Metrics], Coroutine[None, None, None]] | None = None,
 ) -> Mount:
     """Answer the requests of a mount until its end, and store what programs have written.
 
     Return the mount, which knows of losses. `pages` gets the page of metrics. `succession` is
-    for a mount with a keeper, and `stopper` for one that signals end. The other arguments are
-    those of `run` and `Context`.
+    for a mount with a keeper, and `stopper` for one that signals end. `beside` runs meanwhile.
+    The other arguments are those of `run` and `Context`.
     """
     tasks: list[asyncio.Task[None]] = []
     if how.is_private and os.geteuid() != fs.core.caller.uid:
@@ -216,20 +217,11 @@ async def answer(
             commit_before_stop(mount.journal)
         metrics = Metrics()
         mount.live.moves.unanswered = metrics.unanswered
+        if beside is not None:
+            tasks.append(asyncio.create_task(beside(mount, metrics)))
         if pages is not None:
             pages["/metrics"] = partial(metrics.page, mount.fs)
-        if not isinstance(device, Device):
-            serving = asyncio.create_task(
-                device.answer(mount.fs, mount.snapshots, how.squash, metrics)
-            )
-        elif succession is None:
-            skipped = device.agreed.skipped
-            binding = Binding(mount.fs, device.reply, mount.snapshots, how.squash, metrics, skipped)
-            serving = asyncio.create_task(_serve(device, binding, lambda: None))
-        else:
-            binding = succession.bind(device, mount, how.squash, metrics)
-            _add_readers(mount, device, binding, how, succession.channel)
-            serving = asyncio.create_task(_serve(device, binding, succession.ending))
+        serving = asyncio.create_task(_serving(device, mount, how, metrics, succession))
         collect_rarely()
         free_regularly()
         ready()
@@ -240,6 +232,25 @@ async def answer(
         device.close()
     await mount.fs.close()
     return mount
+
+
+def _serving(
+    device: Device | Pyfuse,
+    mount: Mount,
+    how: Settings,
+    metrics: Metrics,
+    succession: Succession | None,
+) -> Coroutine[None, None, None]:
+    """Bind a mount to its device, and return the work that answers its requests."""
+    if not isinstance(device, Device):
+        return device.answer(mount.fs, mount.snapshots, how.squash, metrics)
+    if succession is None:
+        skipped = device.agreed.skipped
+        binding = Binding(mount.fs, device.reply, mount.snapshots, how.squash, metrics, skipped)
+        return _serve(device, binding, lambda: None)
+    binding = succession.bind(device, mount, how.squash, metrics)
+    _add_readers(mount, device, binding, how, succession.channel)
+    return _serve(device, binding, succession.ending)
 
 
 def _add_readers(

@@ -6,7 +6,7 @@ import re
 from dataclasses import replace
 
 from nokv.errors import InvalidArgument, NotPermitted
-from nokv.types.formats import COPIES_FORMAT
+from nokv.types.formats import COPIES_FORMAT, REWIND_FORMAT
 from nokv.types.locks import LockKind
 from nokv.types.results import Done
 from nokv.types.runs import (
@@ -74,6 +74,18 @@ def retire_start(step: Step, expired: Snapshot) -> None:
     if origin.uid == expired.maker and expired.name == _name_of_start(state, expired):
         until = step.cluster_ns + state.keep_ns + SWEEP_NS
         state.renewed(replace(expired, name=name, automatic=True), until)
+
+
+def retire_start_of(step: Step, view: int) -> None:
+    """Let the first state of a private copy that moves to the trash end as by expiry."""
+    state = step.state
+    if state.format < REWIND_FORMAT:
+        return
+    for start in [one for one in state.snapshots.values() if one.root[0] == view]:
+        is_free = f"{START_PREFIX}{view}" not in state.snapshots
+        retire_start(step, start)
+        if is_free and f"{START_PREFIX}{view}" in state.snapshots:
+            del state.snapshots[start.name]
 
 
 def revive_start(step: Step, view: int) -> None:

@@ -25,7 +25,7 @@ from nokv_model.core.state import Discarded, State
 from nokv_model.core.step import Step
 from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode, file_type
 from nokv_model.ops.replace_directory import inherit_identity, remove_or_trash
-from nokv_model.ops.runs import revive_start
+from nokv_model.ops.runs import retire_start_of, revive_start
 from nokv_model.ops.views import require_room
 
 PRIVATE = FileType.DIRECTORY << 12 | 0o700
@@ -46,6 +46,8 @@ def trash(step: Step, op: Trash) -> Trashed:
     step.require_no_flags_below(inode)
     step.require_few_views(inode)
     step.event(EventKind.REMOVE, inode, (parent, op.name))
+    if inode.view != parent.view:
+        retire_start_of(step, inode.view)
     discard(step, parent, op.name)
     return Trashed(parent.view, step.version)
 

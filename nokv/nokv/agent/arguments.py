@@ -180,7 +180,7 @@ class Merge(Arguments, frozen=True):
 
 
 class Discard(Arguments, frozen=True):
-    """Delete a copy permanently."""
+    """Delete a copy."""
 
     path: str
 

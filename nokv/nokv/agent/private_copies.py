@@ -141,7 +141,7 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
 
 
 async def discard(context: Context, wanted: arguments.Discard) -> Discarded:
-    """Remove a copy permanently."""
+    """Remove a copy. One with unmerged work goes to the trash."""
     run = await _whole(context, wanted.path)
     await context.client.runs.discard(run.name)
     return Discarded(run.copy)

@@ -29,6 +29,8 @@ from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.file_history import Generation
 from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
 from nokv.client.versions.merging.results import Conflict, GitCommit, GitRepository, MergeResult
+from nokv.client.versions.rewinding.rewind import Rewound
+from nokv.client.versions.rewinding.states import CopyState
 from nokv.client.versions.timeline import PathState, Timeline
 from nokv.client.watch import Change, Watch
 from nokv.wire.tls import TlsFiles
@@ -42,6 +44,7 @@ __all__ = [
     "Change",
     "ClientConfig",
     "Conflict",
+    "CopyState",
     "Difference",
     "Draft",
     "Entry",
@@ -68,6 +71,7 @@ __all__ = [
     "Restore",
     "Restored",
     "Retainer",
+    "Rewound",
     "SnapshotView",
     "Space",
     "Timeline",

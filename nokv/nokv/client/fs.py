@@ -1144,7 +1144,7 @@ class AsyncClient(ReadHandle):
     @property
     def runs(self) -> Runs:
         """Private copies of directories: start, list, diff, accept, discard."""
-        return Runs(self._core, self._options)
+        return Runs(self._core, self._options, self.restore)
 
     @property
     def drafts(self) -> Drafts:

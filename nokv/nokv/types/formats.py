@@ -283,6 +283,9 @@ GIVE_UP_FORMAT: Final = 34
 OWNED_TRASH_FORMAT: Final = 34
 """From this format on, a token may restore the entries of the trash that its user owns."""
 
+REWIND_FORMAT: Final = 34
+"""From this format on, a discarded private copy keeps its first state, and copies have states."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -20,6 +20,10 @@ MINUTES: Final = 15
 HOURS: Final = 24
 """A shard keeps the moments that were current in so many minutes, and at so many full hours."""
 
+BUDGET_BYTES_MIN: Final = 1 << 30
+BUDGET_FILES_MIN: Final = 100_000
+"""The least budget of a view. Its moments without large bodies get this much in addition."""
+
 HELD_MOMENTS_MAX: Final = 64
 HOLDS_MAX: Final = 4096
 HOLDS_PER_SESSION_MAX: Final = 256

@@ -262,6 +262,8 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     message: str = ""
     incomplete: tuple[int, ...] = ()
     """Its views that were incomplete, because a write-back mount had lost changes."""
+    last_bytes: int = 0
+    """Removed and overwritten contents that it shows, and no newer snapshot of its views does."""
 
     @property
     def path_text(self) -> str:
@@ -281,6 +283,8 @@ class SnapshotsReply(Lenient, frozen=True, tag=18):
 
     rows: tuple[SnapshotReply, ...]
     more: bool
+    is_half_full: bool = False
+    """The caller or the shard has half of the snapshots that it may have."""
 
 
 class ViewReply(Lenient, frozen=True):

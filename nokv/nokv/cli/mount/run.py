@@ -35,12 +35,14 @@ from nokv.cli.mount.run_decisions import (
     list_copies,
     merge_copy,
 )
+from nokv.cli.mount.run_rewind import rewind_copy
 from nokv.cli.mount.run_sandbox import GRANTS, add_sandbox
 from nokv.cli.mount_paths import find
 from nokv.cli.namespace import merge
 from nokv.cli.paths import CHANGE
 from nokv.errors import (
     UsageError,
+    quoted,
 )
 
 
@@ -52,6 +54,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         ("--name fix -- COMMAND", "work in a private copy of this directory"),
         ("--sandbox -- COMMAND", "also confine the command to its copy"),
         ("--diff fix --patch", "review the changes"),
+        ("--rewind fix 3", "bring the copy back to an earlier state"),
         ("--merge fix", "bring them into the original in NoKV"),
         ("--fetch fix", "or into your git checkout"),
         ("--discard fix", "remove the copy"),
@@ -71,7 +74,14 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )
     what = parser.add_argument_group("or act on existing copies").add_mutually_exclusive_group()
     add_flag(what, "--list", "list your copies")
-    what.add_argument("--diff", metavar="NAME", help="show what was changed in a copy")
+    what.add_argument(
+        "--diff", nargs="+", metavar=("NAME", "STATE"),
+        help="show what was changed in a copy since its start, or since one of its states",
+    )  # fmt: skip
+    what.add_argument(
+        "--rewind", nargs="+", metavar=("NAME", "STATE"),
+        help="list the states of a copy, or bring all its files back to one of them",
+    )  # fmt: skip
     what.add_argument(
         "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
     )
@@ -84,7 +94,12 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "--merge", metavar="NAME",
         help="bring the changes of a copy into the original, which keeps its own; the copy remains",
     )  # fmt: skip
-    what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
+    what.add_argument(
+        "--discard",
+        metavar="NAME",
+        nargs="+",
+        help="remove copies; those with unmerged work go to the trash",
+    )
     what.add_argument(
         "--accept",
         metavar="NAME",
@@ -144,7 +159,9 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     general = parser.add_argument_group("output and cluster")
     add_flag(
-        general, "--json", "with --list, --diff, --fetch and merges: print one JSON object per line"
+        general,
+        "--json",
+        "with --list, --diff, --fetch, --rewind and merges: print one JSON object per line",
     )
     add_cluster(general)
     parser.set_defaults(run=_run)
@@ -153,6 +170,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
+    _split_state(options)
     if options.force and not (options.accept or options.merge or options.fetch):
         hint = "check the copy first, then: nokv run --merge NAME --force"
         raise UsageError("--force needs --accept or --merge, or --fetch", hint=hint)
@@ -170,6 +188,7 @@ def _run(options: argparse.Namespace) -> int:
     for is_chosen, decision in (
         (options.list, list_copies),
         (options.diff, diff_copy),
+        (options.rewind, rewind_copy),
         (options.fetch, fetch_copy),
         (options.accept, accept_copy),
         (options.merge, merge_copy),
@@ -185,6 +204,7 @@ def _run(options: argparse.Namespace) -> int:
                 find(".")
             names = [
                 options.diff,
+                options.rewind,
                 options.fetch,
                 options.accept,
                 options.merge,
@@ -209,6 +229,20 @@ def _run(options: argparse.Namespace) -> int:
     if options.here or options.original or options.resume:
         _refuse_options(options, ("exclude", "max_size"), "is for a new copy of a local checkout")
     return begin(options)
+
+
+def _split_state(options: argparse.Namespace) -> None:
+    """Leave the name in `--diff` or `--rewind`, and put the number after it into `state`."""
+    options.state = None
+    for option in "diff", "rewind":
+        if getattr(options, option) is None:
+            continue
+        name, *rest = getattr(options, option)
+        if len(rest) > 1 or not all(re.fullmatch(r"[0-9]{1,18}", word) for word in rest):
+            message = f"--{option} takes a copy and the number of a state, got {shlex.join(rest)}"
+            raise UsageError(message, hint=f"list the states: nokv run --rewind {quoted(name)}")
+        setattr(options, option, name)
+        options.state = int(rest[0]) if rest else None
 
 
 def _refuse_options(options: argparse.Namespace, names: tuple[str, ...], reason: str) -> None:

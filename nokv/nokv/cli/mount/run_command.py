@@ -7,6 +7,7 @@ import asyncio
 import os
 import signal
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -36,6 +37,7 @@ from nokv.cli.mount.run_decisions import (
     try_accept,
     try_merge,
 )
+from nokv.cli.mount.run_rewind import Recorder, rewind_command
 from nokv.cli.mount_paths import find
 from nokv.cli.paths import locate, note_mounted
 from nokv.errors import (
@@ -220,7 +222,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             raise NotSupported("this cluster is too old to merge copies", hint=hint)
         options.write_back = await _writes_back(mount, options)
         await note_mounted(fs, options.original or "")
-        run, code, is_lost = await _run_in_copy(program, fs, mount, options, place)
+        run, code, is_lost, undo = await _run_in_copy(program, fs, mount, options, place)
         await run_path.warn_if_bypassed(fs, run, options)
         if is_lost:  # shells, for example, ignore the errors of close(2)
             say(incomplete_text(run.name))
@@ -229,6 +231,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             return await _merge_at_end(fs, run, options)
         count = await show_changes(fs, run, fs.runs.diff(run.name))
         if is_lost or is_marked:
+            _say_undo(run, undo, options)
             if not is_lost:
                 say(incomplete_text(run.name))
             needs_force = is_marked or options.write_back
@@ -245,14 +248,23 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
                     return code
         if accepted:
             return await try_accept(fs, run.name, "", options)
+        _say_undo(run, undo, options)
         await say_next(fs, run, options)
         return code
 
 
+def _say_undo(run: Run, state: int, options: argparse.Namespace) -> None:
+    if state:
+        say(f"undo: {rewind_command(options, run.name, state)}")
+
+
 async def _run_in_copy(
     program: Program, fs: AsyncClient, mount: AsyncClient, options: argparse.Namespace, place: Place
-) -> tuple[Run, int, bool]:
-    """Find or make the copy, and run the program. Return the copy and the result of `_serve`."""
+) -> tuple[Run, int, bool, int]:
+    """Find or make the copy, and run the program.
+
+    Return the copy, the result of `_serve`, and `Recorder.undo`.
+    """
     resumed = await fs.runs.get(options.resume) if options.resume else None
     original = resumed.path if resumed else options.original
     below = () if options.checkout else _below(place, original)
@@ -270,11 +282,14 @@ async def _run_in_copy(
     # A look into a copy must not turn a failed command into a successful one.
     before = await fs.runs.status(run.name) if options.shell else None
     working = fs.runs.working(run.name, () if before else command, sandboxed=sandboxed)
+    recorder = Recorder(fs, mount, run)
     try:
         async with working as work, sandbox:
             if resumed and not sandboxed and (await fs.runs.status(run.name)).is_sandboxed:
                 raise NotPermitted(f"copy {run.name} has just been sandboxed", hint="try again")
-            code, is_lost = await _serve(program, fs, mount, run, place, below, options)
+            await recorder.before()
+            code, is_lost = await _serve(program, fs, mount, run, place, below, options, recorder)
+            await recorder.after()
             work.exit_code = (
                 before.exit_code if before and before.state else code or EXIT_FAILED * is_lost
             )
@@ -282,7 +297,7 @@ async def _run_in_copy(
         if not (resumed or program.has_started):
             await fs.runs.discard(run.name)
         raise
-    return run, code, is_lost
+    return run, code, is_lost, recorder.undo
 
 
 async def _sandbox(
@@ -361,15 +376,17 @@ async def _serve(
     place: Place,
     below: tuple[bytes, ...],
     options: argparse.Namespace,
+    recorder: Recorder,
 ) -> tuple[int, bool]:
     """Show the copy in the place of the original until the program ends.
 
     Return its exit code, and whether changes were lost.
     """
-    from nokv.client.inner import Options, components
+    from nokv.client.inner import QUIET_S, Options, components
     from nokv_fuse.cluster import Requests
     from nokv_fuse.kernel.device import Device
     from nokv_fuse.live.mount_root import Cover, find_top
+    from nokv_fuse.process.pauses import at_each_pause
     from nokv_fuse.process.serve import answer
     from nokv_fuse.process.startup_checks import has_read_only_keys
     from nokv_fuse.settings import Settings, with_defaults, with_token
@@ -400,6 +417,7 @@ async def _serve(
             cover=cover,
             owner=None if program.kernel_checks else (os.geteuid(), os.getegid()),
             shows_snapshots=not program.is_confined,
+            beside=partial(at_each_pause, QUIET_S, recorder.in_pause),
         )
     )
     loop = asyncio.get_running_loop()

@@ -21,7 +21,7 @@ from nokv.errors import (
     ResultTooLarge,
     quoted,
 )
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, REWIND_FORMAT
 from nokv.types.values import FileType
 
 if TYPE_CHECKING:
@@ -74,9 +74,9 @@ def _status_fields(status: RunStatus) -> dict[str, object]:
 async def diff_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Print the changes of a copy."""
     if options.patch:
-        await print_patch_of_run(fs, await fs.runs.get(options.diff))
+        await print_patch_of_run(fs, await fs.runs.get(options.diff), options.state)
     else:
-        async for change in fs.runs.diff(options.diff):
+        async for change in fs.runs.diff(options.diff, options.state):
             if options.json:
                 output.line(fields_of(change))
             else:
@@ -231,9 +231,26 @@ def say_kept(name: str, options: argparse.Namespace) -> None:
 
 async def discard_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Remove the copies of `--discard`."""
-    return await each(
-        options.discard, lambda name: fs.runs.discard(name, options.original, expect=options.expect)
+
+    async def discard(name: str) -> None:
+        entry = await fs.runs.discard(name, options.original, expect=options.expect)
+        if entry is not None:
+            await _say_trashed(fs, name, f"{entry.view}-{entry.trash}", options)
+
+    return await each(options.discard, discard)
+
+
+async def _say_trashed(fs: AsyncClient, name: str, entry: str, options: argparse.Namespace) -> None:
+    # Unlike `nokv run`, other commands do not find the secret of the user's own cluster.
+    secret = "NOKV_TOKEN=$(nokv token admin) " if getattr(options, "node_token", "") else ""
+    restore, delete = (
+        secret + output.command(options.printed, "trash", verb, entry)
+        for verb in ("restore", "empty")
     )
+    what = "the copy" if await fs.core.speaks(REWIND_FORMAT) else "its files"
+    say(f"copy {name} has work that --merge has not taken, so it is in the trash")
+    say(f"get {what} back: {restore}")
+    say(f"delete it at once: {delete}")
 
 
 async def say_next(

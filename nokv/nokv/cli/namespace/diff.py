@@ -149,20 +149,21 @@ def _below(top: str, change: Difference) -> Difference:
     return change._replace(path=f"{top}/{change.path}".strip("/"), old_path=old)
 
 
-async def print_patch_of_run(fs: AsyncClient, run: Run) -> None:
-    """Print the changes in a private copy as a patch, with the sources first."""
-    from nokv.client.inner import Tree, by_folder, in_review_order, merge_warnings
+async def print_patch_of_run(fs: AsyncClient, run: Run, state: int | None) -> None:
+    """Print the changes in a copy, or those since a state, as a patch with the sources first."""
+    from nokv.client.inner import Tree, by_folder, in_review_order, merge_warnings, state_name
 
-    changes = [change async for change in fs.runs.diff(run.name)]
+    changes = [change async for change in fs.runs.diff(run.name, state)]
+    since = run.snapshot if state is None else state_name(run.snapshot, state)
     target = run.snapshot if run.checkout else run.path
     sources, ignored, git = await in_review_order(fs, changes, target, run.copy)
     if run.checkout and ignored:  # nothing could bring the owner's .env back
         names, ignored = by_folder(one.path for one in ignored), []
         output.note(f"not in the patch, because they are ignored: {output.shown(names)}")
     changes = [*chain(sources, ignored, *git.values())]
-    for text in await merge_warnings(fs, changes, run.snapshot):
+    for text in await merge_warnings(fs, changes, since):
         output.warn(f"in the patch, {output.shown(text)}")
-    await _print_patch(changes, await Tree.of(fs, run.snapshot), await Tree.of(fs, run.copy))
+    await _print_patch(changes, await Tree.of(fs, since), await Tree.of(fs, run.copy))
 
 
 async def _print_patch_between(

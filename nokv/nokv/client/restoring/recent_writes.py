@@ -8,21 +8,16 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from nokv.client.cluster.calls import query, query_version
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.paths import at, decode_name
+from nokv.client.paths import decode_name
 from nokv.client.reads import ReadHandle
-from nokv.errors import CursorTooOld, NokvError
+from nokv.client.versions.recent_events import SEARCH_S, events_since
+from nokv.errors import NokvError
 from nokv.types.events import EventKind, places
-from nokv.types.reads import Event, EventsReply, ReadEvents, StatFs
+from nokv.types.reads import Event
 
 RECENT_S: Final = 300
-SEARCH_S: Final = 3.0
-"""How long the search may delay a rollback. It begins with the newest events."""
-
-WINDOW: Final = 2048
-"""Versions that one read covers."""
 
 EXAMPLES: Final = 3
 
@@ -65,28 +60,10 @@ async def report_recent(
 
 async def _writes(core: Core, options: Options, path: str) -> AsyncIterator[Event]:
     """Yield the recent publishes of files that still exist below a directory."""
-    fs, since_ns = ReadHandle(core, options), time.time_ns() - RECENT_S * 10**9
-    home = await core.shards.core((await core.shards.find(at(path)))[0])
-    oldest, (end, _) = 0, await query_version(home, options, StatFs())
-    while end > oldest:
-        cursor = start = max(oldest, end - WINDOW)
-        try:
-            while cursor < end:
-                page = await fs.read_events(cursor, end - cursor, path)
-                alive = {(one.attr.view, one.attr.inode) for one in page.inodes}
-                for event in reversed(page.events):
-                    is_recent = event.kind == EventKind.PUBLISH and event.wall_ns >= since_ns
-                    if is_recent and (event.inode_view, event.inode) in alive:
-                        yield event
-                cursor = page.cursor
-        except CursorTooOld as error:
-            oldest = error.oldest or end
-            continue
-        end = start
-        with suppress(NokvError):  # the caller may be unable to read the events of the volume
-            first = await query(home, options, ReadEvents(start, 16), EventsReply)
-            if any(one.wall_ns < since_ns for one in first.events):
-                return
+    since_ns = time.time_ns() - RECENT_S * 10**9
+    async for event, exists in events_since(core, options, path, since_ns):
+        if event.kind == EventKind.PUBLISH and exists:
+            yield event
 
 
 async def _path_of(fs: ReadHandle, top: str, event: Event) -> str:

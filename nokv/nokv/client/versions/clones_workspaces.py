@@ -34,6 +34,7 @@ from nokv.client.paths import (
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
 from nokv.client.versions.moments import change_history
+from nokv.client.versions.rewinding.records import end_states_of_view
 from nokv.errors import (
     InvalidArgument,
     NotFound,
@@ -177,11 +178,19 @@ class Workspaces(Part):
             NotPermitted: only its owner and root may do this, and no token.
         """
         await change_history(self._core, self._options, path, HistoryChange.FORGET)
+        await self._end_states(path)
 
     async def set_history(self, path: AnyPath, *, is_on: bool) -> None:
         """Switch the history of a workspace on, or off. The latter includes `forget_history`."""
         how = HistoryChange.ON if is_on else HistoryChange.OFF
         await change_history(self._core, self._options, path, how)
+        if not is_on:
+            await self._end_states(path)
+
+    async def _end_states(self, path: AnyPath) -> None:
+        """End the states for rewinds, which are the history of a private copy."""
+        attr = await ReadHandle(self._core, self._options).stat(path)
+        await end_states_of_view(self._core, self._options, attr.view)
 
     async def own_bytes(self, view: int) -> int:
         """Return the bytes of the objects that a view does not take from its origin.
@@ -239,6 +248,8 @@ class Workspaces(Part):
             InvalidArgument: the path is not a workspace; use `fs.remove_tree`.
             PredicateFailed: the clone has changed since the dry run of `expect`.
         """
+        parent, name = split(path)
+        removal = RemoveTree(At(0, 1, parent), name)
         if expect is not None:
             from nokv.client.versions.merging.merger import Directory, discard
 
@@ -247,14 +258,13 @@ class Workspaces(Part):
                 message = "expect needs a clone, and {} has no origin"
                 raise InvalidArgument(message, shown_path(path), hint="leave expect out")
             sides = Directory.of(plain_path(path)), Directory.of(made.source)
-            await discard(self._core, self._options, *sides, expect)
+            await discard(self._core, self._options, *sides, expect, removal)
             return
-        parent, name = split(path)
         for attempt in range(TRIES):
             attr = await self._root_of(path)
             unchanged = VersionIs(address(path, follow=False), attr.version)
             try:
-                await self._do(RemoveTree(At(0, 1, parent), name), (unchanged,))
+                await self._do(removal, (unchanged,))
             except PredicateFailed:
                 if attempt == TRIES - 1:
                     raise

@@ -23,6 +23,8 @@ from nokv.client import reserved
 from nokv.client.arguments import Globs, Names, Words, checked_methods
 from nokv.client.cluster.calls import find_snapshot
 from nokv.client.cluster.confine import inside
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
 from nokv.client.incomplete_mark import write_back_of
@@ -41,10 +43,14 @@ from nokv.client.tokens import Tokens
 from nokv.client.versions.checkouts.scan import BYTES_MAX, Scanner
 from nokv.client.versions.checkouts.start import Adjust, uploaded
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
+from nokv.client.versions.copy_trash import has_unmerged_work, limit_discarded
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
 from nokv.client.versions.merging.results import MergeResult, OnPlan
+from nokv.client.versions.rewinding.records import Cause, end_states
+from nokv.client.versions.rewinding.rewind import Restore, Rewind, Rewound
+from nokv.client.versions.rewinding.states import CopyState, CopyStates
 from nokv.client.versions.snapshots import (
     LEASE_S,
     Snapshots,
@@ -62,6 +68,7 @@ from nokv.errors import (
     LockHeld,
     NokvError,
     NotADirectory,
+    NotEmpty,
     NotFound,
     NotPermitted,
     NotSupported,
@@ -81,6 +88,7 @@ from nokv.types.reads import DirPage, ReadDir
 from nokv.types.runs import COPY_NAME, BeginWork, EndWork, GetWork, WorkReply
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
+from nokv.types.trash import Trash, Trashed
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     Accept,
@@ -171,6 +179,10 @@ class Runs(Part):
     Root without an access token also reaches the copies of others, by the name `OWNER/NAME`. OWNER
     is a uid or the label of a token. With the admin secret, it can also be the name of a token.
     """
+
+    def __init__(self, core: Core, options: Options, restore: Restore) -> None:
+        super().__init__(core, options)
+        self._restore = restore
 
     async def start(
         self,
@@ -486,11 +498,57 @@ class Runs(Part):
     async def _records_work(self, shard: int) -> bool:
         return await (await self._core.shards.core(shard)).speaks(WORK_FORMAT)
 
-    async def diff(self, name: str) -> AsyncIterator[Difference]:
-        """Yield what was changed in a copy, as `fs.diff` does."""
+    async def diff(self, name: str, state: int | None = None) -> AsyncIterator[Difference]:
+        """Yield the changes of a copy since its start or one of its `states`, as `fs.diff`."""
         run = await self.get(name)
-        async for change in Comparison(self._core, self._options).diff(run.snapshot, _address(run)):
+        since = run.snapshot
+        if state is not None:
+            since = (await self._states(run).find(state, run.name)).snapshot.name
+        async for change in Comparison(self._core, self._options).diff(since, _address(run)):
             yield change
+
+    def _states(self, run: Run) -> CopyStates:
+        return CopyStates(self._core, self._options, run.snapshot, run.copy)
+
+    async def states(self, name: str) -> tuple[CopyState, ...]:
+        """Return the states to which a copy can be rewound, the oldest first.
+
+        Raises:
+            NotSupported: it has none, because the history is off or some nodes are too old.
+        """
+        states = self._states(await self.get(name))
+        if not (found := await states.described()):
+            await states.need_history()
+        return found
+
+    async def keep_state(self, name: str) -> int:
+        """Keep the present state of a copy, as `nokv run` does in a pause. Return its number.
+
+        A copy keeps at most 32 states, so an older one may end. If nothing has changed, the result
+        is the newest state.
+
+        Raises:
+            NotSupported: the history is off, or some nodes run an older version.
+            ResultTooLarge: half of the snapshots that the caller or the volume may have exist.
+        """
+        return (await self._states(await self.get(name)).keep(Cause.QUIET)).number
+
+    async def rewind(self, name: str, state: int) -> Rewound:
+        """Bring all files of a copy back to one of its `states`, as `fs.restore` does.
+
+        It first keeps the present as a state, and raises the errors of `keep_state` if it cannot.
+        A command may still be open in the copy.
+
+        Raises:
+            NotFound: the copy has no such state.
+            PredicateFailed: the copy has changed within two seconds, except by a command of
+                `nokv run` that has ended, or by a rewind.
+        """
+        run = await self.get(name)
+        inside(components(run.path), self._core.root)
+        is_running = (await self.status(name)).state == "running"
+        rewind = Rewind(self._core, self._options, run.name, self._states(run))
+        return await rewind.run(state, self._restore, is_running=is_running)
 
     async def is_changed(self, name: str) -> bool:
         """Return whether a copy was changed, even if files were only rewritten with equal bytes."""
@@ -750,8 +808,11 @@ class Runs(Part):
 
     async def discard(
         self, name: str, path: AnyPath | None = None, *, expect: str | None = None
-    ) -> None:
+    ) -> Trashed | None:
         """Remove a copy. The original remains as it is.
+
+        A copy that has changed since its start or its last merge goes to the trash, from where it
+        returns as a copy. A user keeps the last 100 of a week there.
 
         Args:
             name: the copy.
@@ -760,27 +821,50 @@ class Runs(Part):
                 MergeConflict. The copy is removed only if it has not changed since, in one atomic
                 change.
 
+        Returns:
+            Its entry in the trash, or None if it was deleted.
+
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             NotFound: the caller has no such copy.
             PredicateFailed: the copy has changed since the dry run.
         """
-        run = await self.get(name)
-        inside(components(run.path), self._core.root)
+        core, options, run = self._core, self._options, await self.get(name)
+        inside(components(run.path), core.root)
+        there, start = _address(run), await find_snapshot(core, options, run.snapshot)
         async with self._idle(run):
-            if expect is None:
-                await self._remove(run)
-                return
-            copy = Directory(_address(run), plain_path(run.copy))
-            original = Directory.of(run.path if path is None else path)
-            await discard(self._core, self._options, copy, original, expect)
-            await Snapshots(self._core, self._options).delete(run.snapshot)
+            kind: type[RemoveTree | Trash] = RemoveTree
+            if await has_unmerged_work(core, options, run.copy, there, start.view, start.name):
+                kind = Trash
+            entry = await self._remove(run, kind, path, expect)
+        if entry is not None:
+            with suppress(NokvError):  # the next discard catches up
+                await limit_discarded(core, options, start)
+        return entry
 
-    async def _remove(self, run: Run) -> None:
-        there = _address(run)
-        with suppress(NotFound):
-            await self._do(RemoveTree(structs.replace(there, path=there.path[:-1]), there.path[-1]))
-        await Snapshots(self._core, self._options).delete(run.snapshot)
+    async def _remove(
+        self,
+        run: Run,
+        kind: type[RemoveTree | Trash] = RemoveTree,
+        path: AnyPath | None = None,
+        expect: str | None = None,
+    ) -> Trashed | None:
+        """Remove a copy with its snapshots. `path` and `expect` are those of `discard`."""
+        there, states, value = _address(run), await self._states(run).stored(), None
+        removal = kind(structs.replace(there, path=there.path[:-1]), there.path[-1])
+        if expect is None:
+            with suppress(NotFound):  # it was removed by hand
+                value = (await self._do(removal)).value
+        else:
+            copy = Directory(there, plain_path(run.copy))
+            original = Directory.of(run.path if path is None else path)
+            done = await discard(self._core, self._options, copy, original, expect, removal)
+            value = done.value
+        # The trash has renamed the snapshot, so a new copy may have its name already.
+        with suppress(NotFound, NotEmpty):
+            await Snapshots(self._core, self._options).delete(run.snapshot)
+        await end_states(self._core, self._options, states)
+        return value if isinstance(value, Trashed) else None
 
     def _snapshot(self, name: str) -> str:
         """Return the name of the snapshot with what a copy began with."""
@@ -805,7 +889,7 @@ def _checkout_of(run: Run, path: AnyPath | None) -> Path:
 
 
 def _taken(name: str) -> AlreadyExists:
-    hint = f"choose another name, or discard it: nokv run --discard {name}"
+    hint = f"choose another name, or continue it: nokv run --resume {name} -- COMMAND"
     return AlreadyExists(f"you have a copy named {name}", hint=hint)
 
 

@@ -95,16 +95,28 @@ def lease_ns(ttl_s: float | None, *, hold: bool) -> int:
     return int(ttl_s * 1e9)
 
 
-async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[SnapshotReply, ...]]:
-    """Yield the snapshots of one shard, in pages."""
+async def snapshot_pages(
+    core: Core, options: Options, first: str = ""
+) -> AsyncIterator[tuple[SnapshotReply, ...]]:
+    """Yield the snapshots of one shard after the name `first`, in pages."""
     async for page in Pages(
         lambda after: query(core, options, ListSnapshots(after), SnapshotsReply),
-        "",
+        first,
         lambda page: page.rows[-1].name,
     ):
         yield page.rows
         if not page.rows:
             return
+
+
+async def snapshots_named(core: Core, options: Options, prefix: str) -> list[SnapshotReply]:
+    """Return the snapshots of one shard whose names continue a prefix."""
+    found: list[SnapshotReply] = []
+    async for page in snapshot_pages(core, options, prefix):
+        found += (row for row in page if row.name.startswith(prefix))
+        if page and not page[-1].name.startswith(prefix):
+            break
+    return found
 
 
 @asynccontextmanager

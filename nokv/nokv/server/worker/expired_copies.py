@@ -27,6 +27,7 @@ from nokv.client.paths import at, decode_name
 from nokv.client.reserved import DRAFT, snapshot_of
 from nokv.client.tokens import token_pages
 from nokv.client.versions.clones_workspaces import view_pages
+from nokv.client.versions.rewinding.records import State, end_states, orphans
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.paging import Pages
 from nokv.server.worker.expired_checkouts import renew_or_expire
@@ -108,6 +109,22 @@ class PrivateCopies:
                     failure = error
             if failure is not None:
                 raise failure
+
+    async def end_states(self) -> None:
+        """Delete the states of copies that have ended, also by a client that knows no states."""
+        async with self._connect() as fs:
+
+            async def find() -> dict[int, State]:
+                found = {}
+                async for core in fs.core.shards.answering():
+                    states = await orphans(core, fs.core.options)
+                    found |= {one.snapshot.snapshot: one for one in states}
+                return found
+
+            if ended := await find():
+                for again in await at_two_replicas(fs, find):
+                    ended = {key: one for key, one in ended.items() if key in again}
+                await end_states(fs.core, fs.core.options, list(ended.values()))
 
     async def delete_snapshots(self) -> None:
         """Delete the snapshots in the workspaces of tokens that are no longer listed.

@@ -240,6 +240,9 @@ class Worker:
                 tasks.create_task(
                     self._repeat("copies", worker.sweep_interval_ms, self._copies.remove)
                 )
+                tasks.create_task(
+                    self._repeat("states", worker.sweep_interval_ms, self._copies.end_states)
+                )
                 tasks.create_task(self._repeat("streams", worker.sweep_interval_ms, self._streams))
                 rarely_ms = 60 * worker.sweep_interval_ms
                 tasks.create_task(self._repeat("tokens", rarely_ms, self._copies.delete_snapshots))

@@ -12,7 +12,7 @@ from nokv.state.ops.backup import given_name, need_backup
 from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import pins_at
-from nokv.state.store.exclusive_bytes import alone
+from nokv.state.store.exclusive_bytes import alone, last_shown_bytes
 from nokv.state.store.families import Family
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Shard
@@ -22,8 +22,13 @@ from nokv.state.tree.snapshot_access import is_open, need_open
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import depth_of, identity_of, incomplete_in, origin_at, shown_by
 from nokv.state.views.merge_bases import load_cloned
-from nokv.state.views.snapshots import is_over, need_snapshot, snapshots_of
-from nokv.types.limits import PAGE_MAX
+from nokv.state.views.snapshots import is_over, made_by, need_snapshot, snapshots_of
+from nokv.types.limits import (
+    PAGE_MAX,
+    SNAPSHOTS_MAX,
+    SNAPSHOTS_PER_MAKER_MAX,
+    SNAPSHOTS_PER_TOKEN_MAX,
+)
 from nokv.types.values import Caller
 from nokv.types.views import (
     HOLDERS_MAX,
@@ -70,7 +75,15 @@ def list_snapshots(source: Shard, caller: Caller, request: ListSnapshots) -> Sna
             break
         rows.append(_snapshot_reply(source, caller, name, one, cluster_ns))
         views += 1 + len(one.nested)
-    return SnapshotsReply(tuple(rows), len(page) > len(rows))
+    return SnapshotsReply(tuple(rows), len(page) > len(rows), _is_half_full(source, caller))
+
+
+def _is_half_full(source: Shard, caller: Caller) -> bool:
+    if 2 * counters_of(source).snapshots >= SNAPSHOTS_MAX:
+        return True
+    if caller.token:
+        return 2 * made_by(source, caller.token) >= SNAPSHOTS_PER_TOKEN_MAX
+    return caller.uid != 0 and 2 * made_by(source, caller.uid) >= SNAPSHOTS_PER_MAKER_MAX
 
 
 def _snapshot_reply(
@@ -99,6 +112,7 @@ def _snapshot_reply(
         s.identity,
         s.message,
         incomplete_in(source, shown_by(s)),
+        last_shown_bytes(source, s),
     )
 
 

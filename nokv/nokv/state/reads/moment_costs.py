@@ -27,6 +27,8 @@ from nokv.state.views import moments
 from nokv.types.formats import GIVE_UP_FORMAT
 from nokv.types.limits import PINS_MAX
 from nokv.types.moments import (
+    BUDGET_BYTES_MIN,
+    BUDGET_FILES_MIN,
     FLOORS_MAX,
     GIVEN_UP_MAX,
     GiveUpBodies,
@@ -34,10 +36,6 @@ from nokv.types.moments import (
     Retained,
     TrimMoments,
 )
-
-BUDGET_BYTES_MIN: Final = 1 << 30
-BUDGET_FILES_MIN: Final = 100_000
-"""The least budget of a view. Its moments without large bodies get this much in addition."""
 
 LARGE_BYTES: Final = 1 << 20
 BODIES_MAX: Final = 65_536

@@ -19,7 +19,7 @@ import msgspec
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Drop, Kept, Snapshot, decode_kept
+from nokv.state.store.records import Drop, Kept, Snapshot, decode_kept, decode_pin
 from nokv.state.store.txn import Txn
 
 _META = Family.META
@@ -66,6 +66,19 @@ def alone(shard: Shard, snapshot: Snapshot) -> Kept:
         found = _alone(shard, view, snapshot.version)
         size_bytes, holds = size_bytes + found.size_bytes, holds + found.holds
     return Kept(size_bytes, holds)
+
+
+def last_shown_bytes(shard: Shard, snapshot: Snapshot) -> int:
+    """Return the bytes of the ended holds that a snapshot keeps, and no newer snapshot does."""
+    total, version = 0, snapshot.version
+    for view in (snapshot.view, *(one.view for one in snapshot.nested)):
+        newer = shard.own_scan(Family.PIN, keys.pack2(view, version + 1), keys.pack2(view + 1, 0))
+        versions = (keys.pin_parts(key)[1] for key, value in newer if decode_pin(value).snapshot)
+        start, stop = keys.kept(view, version, 0), keys.kept(view, next(versions, 2**64 - 1), 0)
+        for key, value in shard.own_scan(_META, start, stop):
+            if keys.kept_first(key) <= version:
+                total += decode_kept(value).size_bytes
+    return total
 
 
 def _alone(shard: Shard, view: int, version: int) -> Kept:

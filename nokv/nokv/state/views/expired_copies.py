@@ -1,4 +1,4 @@
-"""Keep the first state of an expired private copy while the trash may have that copy.
+"""Keep the first state of an expired or discarded private copy while the trash may have that copy.
 
 See docs/reference/rules.md: Commands in private copies.
 """
@@ -11,7 +11,7 @@ from nokv.state.context import Context, view_of
 from nokv.state.store.records import Snapshot
 from nokv.state.views import snapshots
 from nokv.state.views.merge_bases import load_cloned
-from nokv.types.formats import COPIES_FORMAT
+from nokv.types.formats import COPIES_FORMAT, REWIND_FORMAT
 from nokv.types.runs import COPY_NAME, RESTORED_NS, START_PREFIX, SWEEP_NS
 from nokv.types.tokens import label_of
 
@@ -22,6 +22,18 @@ def retire_start(ctx: Context, name: str, snapshot: Snapshot, trash_ns: int) -> 
     if cloned is None or cloned.maker != snapshot.maker or name != _own_name(ctx, snapshot):
         return False
     return _rename(ctx, name, snapshot, f"{START_PREFIX}{snapshot.view}", trash_ns + SWEEP_NS)
+
+
+def retire_start_of(ctx: Context, view: int, name: bytes, trash_ns: int) -> None:
+    """Do the same for a view with this name that is about to move to the trash."""
+    cloned = load_cloned(ctx.txn, view) if ctx.counters.format >= REWIND_FORMAT else None
+    if cloned is None:
+        return
+    owner = label_of(cloned.token) if cloned.token else cloned.maker
+    own = f"run-{owner}-{name.decode(errors='replace')}"
+    found = snapshots.stored(ctx.txn, own)
+    if found is not None and found.view == view:
+        retire_start(ctx, own, found, trash_ns)
 
 
 def revive_start(ctx: Context, view: int) -> None:

@@ -192,9 +192,9 @@ async def merge(
 
 
 async def discard(
-    core: Core, options: Options, clone: Directory, origin: Directory, expect: str
-) -> None:
-    """Remove a clone. Raise PredicateFailed instead if it has changed since a dry run."""
+    core: Core, options: Options, clone: Directory, origin: Directory, expect: str, removal: Op
+) -> Result:
+    """Run the removal of a clone, or raise PredicateFailed if it has changed since a dry run."""
     expectations.check(expect)
     if not await core.speaks(UNCHANGED_FORMAT):
         message = "this cluster is too old to check a copy while it is discarded"
@@ -202,7 +202,7 @@ async def discard(
     options = options._replace(consistency=Consistency.LINEARIZABLE)
     async with AsyncExitStack() as stack:
         try:
-            await _Pinning(core, options, stack).discard(clone, origin, expect)
+            return await _Pinning(core, options, stack).discard(clone, origin, expect, removal)
         except (expectations.Unexpected, PredicateFailed):
             raise _unexpected(decode_name(clone.path)) from None
 
@@ -231,15 +231,15 @@ class _Pinning(Part):
         self._home = core
         """The part of the client for the shard that has both directories."""
 
-    async def discard(self, clone: Directory, origin: Directory, expect: str) -> None:
+    async def discard(
+        self, clone: Directory, origin: Directory, expect: str, removal: Op
+    ) -> Result:
         pins, sides = await self.sides(clone, origin)
         states = await self._states(sides, Patterns((), policy.inherited_patterns(sides)))
         found = await expectations.of_source(states, sides.source[0].view)
         if found != expect[: expectations.DIGITS]:
             raise expectations.Unexpected
-        at = clone.at
-        remove = RemoveTree(replace(at, path=at.path[:-1]), at.path[-1])
-        await self._do(remove, (Unchanged(at, pins.source),))
+        return await self._do(removal, (Unchanged(clone.at, pins.source),))
 
     async def sides(
         self, source: Directory | int, target: Directory

@@ -60,7 +60,7 @@ from nokv.state.tree.trash import (
     views_ending,
     weight,
 )
-from nokv.state.views.expired_copies import revive_start
+from nokv.state.views.expired_copies import retire_start_of, revive_start
 from nokv.state.views.lifecycle import need_room
 from nokv.types.commands import RemoveTree
 from nokv.types.events import EventKind
@@ -136,6 +136,8 @@ def trash(ctx: Context, op: Trash) -> Trashed:
         need_no_flags_below(ctx, view, ino)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     assert dentry is not None, "an entry that may be deleted"
+    if view != parent.view:
+        retire_start_of(ctx, view, op.name, keep_ns(ctx.txn))
     number, less = discard(ctx, parent, op.parent, op.name, dentry, inode)
     announce(ctx, EventKind.REMOVE, parent, op.name, ino, inode, inode_view=dentry.view)
     ctx.add_usage(parent.view, parent.ino, -less.entries, -less.size_bytes, -less.grafts)
