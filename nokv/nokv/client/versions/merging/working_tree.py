@@ -13,8 +13,9 @@ from functools import cache, partial
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.client.paths import decode_name, encode_name
+from nokv.client.versions.git.asking import local_tree
 from nokv.client.versions.git.config import CONFIG_BYTES_MAX, parse_config, value_of
-from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index
+from nokv.client.versions.git.index import INDEX_BYTES_MAX, parse_index, shared_name
 from nokv.client.versions.git.path_rules import PathRules, prefixes
 from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.loading import Loader
@@ -124,7 +125,8 @@ class WorkingTree:
             return self._contents(whole, limit) if is_there else b""
 
         try:
-            settings = UserSettings(parse_config(read(b".git/config", CONFIG_BYTES_MAX)))
+            config = parse_config(read(b".git/config", CONFIG_BYTES_MAX))
+            settings = UserSettings(config, local_tree(self.loader.core, directory or "/"))
         except (ValueError, OSError) as error:
             raise _unknown(error) from None
         hooks = posixpath.join(f"{directory}/", os.fsdecode(settings.hooks) or ".git/hooks")
@@ -198,12 +200,11 @@ class WorkingTree:
         config = parse_config(await self._read(tree, f"{git}/config", CONFIG_BYTES_MAX))
         id_bytes = 32 if value_of(config, b"extensions", b"objectformat") == b"sha256" else 20
         data = await self._read(tree, f"{git}/index", INDEX_BYTES_MAX)
-        entries, shared = parse_index(data, id_bytes)
-        if shared:
-            data = await self._read(tree, f"{git}/{shared}", INDEX_BYTES_MAX)
-            entries |= parse_index(data, id_bytes).entries
+        shared = b""
+        if name := shared_name(data, id_bytes):
+            shared = await self._read(tree, f"{git}/{name}", INDEX_BYTES_MAX)
         found: set[bytes] = set()
-        for entry in entries:
+        for entry in parse_index(data, id_bytes, shared).entries:
             path = entry[0]
             while path and path not in found:
                 found.add(path)
