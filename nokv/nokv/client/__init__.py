@@ -24,6 +24,7 @@ from nokv.client.space.report import Retainer, Space
 from nokv.client.training.checkpoints import Held
 from nokv.client.training.drafts import Draft
 from nokv.client.trees.outcomes import Outcome
+from nokv.client.versions.branches.result import Followed
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.file_history import Generation
@@ -52,6 +53,7 @@ __all__ = [
     "Exported",
     "Fetched",
     "FileInfo",
+    "Followed",
     "Generation",
     "GitCommit",
     "GitRepository",

@@ -81,6 +81,8 @@ from nokv.client.restoring.listing import Listing
 from nokv.client.versions.timeline import replaced_by_link
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
+from nokv.client.versions.branches.naming import copy_name
+from nokv.client.versions.git.own_repository import OwnRepository
 from nokv.client.versions.rewinding.records import Cause, state_name
 from nokv.client.versions.rewinding.states import QUIET_S, CopyStates
 from nokv.client.versions.snapshots import Snapshots, stat_below

@@ -693,6 +693,8 @@ class SyncRuns(Facade[Runs]):
     accept = _sync(Runs.accept)
     merge = _sync(Runs.merge)
     fetch = _sync(Runs.fetch)
+    branch = _sync(Runs.branch)
+    follow = _sync(Runs.follow)
     states = _sync(Runs.states)
     keep_state = _sync(Runs.keep_state)
     rewind = _sync(Runs.rewind)

@@ -42,7 +42,7 @@ class Subject(NamedTuple):
     target: str
     merge: Merge
     base: Callable[[], Awaitable[Tree]]
-    discard: Callable[..., Awaitable[None]] | None = None
+    discard: Callable[..., Awaitable[object]] | None = None
     start: str = ""
     """The snapshot with which a private copy began."""
     state: str = ""

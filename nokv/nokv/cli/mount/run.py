@@ -51,7 +51,8 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     set_examples(
         parser,
         "[OPTIONS] [-- COMMAND ...]",
-        ("--name fix -- COMMAND", "work in a private copy of this directory"),
+        ("--branch fix -- COMMAND", "work on a new branch in a copy of this checkout, or go on"),
+        ("--name fix -- COMMAND", "work in a private copy of this directory as it is"),
         ("--sandbox -- COMMAND", "also confine the command to its copy"),
         ("--diff fix --patch", "review the changes"),
         ("--rewind fix 3", "bring the copy back to an earlier state"),
@@ -218,6 +219,11 @@ def _run(options: argparse.Namespace) -> int:
     except UsageError as error:  # a path in the namespace would not help
         error.hint = "the command starts there: first enter a live directory, as with `cd .`"
         raise
+    if options.branch and (options.here or options.original):
+        hint = "leave it out, and let the command create a branch: git switch -c NAME"
+        raise UsageError("--branch needs a git checkout on a local disk", hint=hint)
+    if options.resume or options.shell:
+        _refuse_options(options, ("branch",), "continues its copy without --resume and --shell")
     if options.resume:
         _refuse_options(options, ("name", "at"), "is for a new copy, not for --resume")
     if options.shell:

@@ -18,11 +18,16 @@ if TYPE_CHECKING:
     from nokv.client import AsyncClient
     from nokv.client.inner import Run
 
-OPTIONS: Final = ("upload", "exclude", "max_size")
+OPTIONS: Final = ("branch", "upload", "exclude", "max_size")
 
 
 def add_checkout(parser: argparse._ActionsContainer) -> None:
     """Add `OPTIONS`."""
+    parser.add_argument(
+        "--branch", type=filled, default="", metavar="NAME",
+        help="begin on this new branch, at your HEAD and without your uncommitted work; the same"
+        " command continues the copy, and brings your new commits",
+    )  # fmt: skip
     add_flag(
         parser, "--upload",
         "let the cluster store the checkout, with ignored files such as .env; not needed for your"
@@ -116,6 +121,7 @@ async def start(fs: AsyncClient, options: argparse.Namespace, *, sandboxed: bool
         return await fs.runs.start_checkout(
             options.checkout,
             options.name,
+            branch=options.branch,
             exclude=[str(Path.cwd() / one) for one in options.exclude],
             max_bytes=options.max_size,
             command=options.command,

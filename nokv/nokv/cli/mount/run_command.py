@@ -23,7 +23,7 @@ from nokv.cli.connection import (
     show_waiting,
 )
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.mount import run_checkout, run_path, run_sandbox
+from nokv.cli.mount import run_branch, run_checkout, run_path, run_sandbox
 from nokv.cli.mount.mount import (
     WAIT_S,
     is_on,
@@ -115,7 +115,7 @@ def begin(options: argparse.Namespace) -> int:
         options.cluster_id = here.cluster_id
     locate(options)
     show_waiting()
-    if options.resume:
+    if options.resume or options.branch:
         asyncio.run(_read_resumed(options))  # unlike uvloop, it leaves no thread
     if options.path:
         run_path.make_directory(options.path, options.checkout)
@@ -125,8 +125,11 @@ def begin(options: argparse.Namespace) -> int:
     place = _place(options.on or options.checkout, here)
     options.default_cache = default_cache_of(options, place.directory)
     run_sandbox.check_options(options)
+    options.repository = Path(options.checkout) if options.checkout else None
     if here is not None and copies_here:
         _note_repository(Path(place.cwd), is_confined=options.sandbox)
+        if Path(place.cwd, ".git").is_dir() and not options.at:
+            options.repository = Path(place.cwd)
     return event_loop.run(_work(_program(options, place), options, place))
 
 
@@ -134,6 +137,10 @@ async def _read_resumed(options: argparse.Namespace) -> None:
     """Set the options that an existing copy decides."""
     uncached = argparse.Namespace(**vars(options) | {"cache_dir": "", "cache_size": None})
     async with connect_to(uncached, options.timeout) as fs:
+        if options.branch:
+            await run_branch.find_continued(fs, options)
+        if not options.resume:
+            return
         options.checkout = (await fs.runs.get(options.resume)).checkout
         options.sandbox |= (await fs.runs.status(options.resume)).is_sandboxed
 
@@ -292,6 +299,10 @@ async def _run_in_copy(
         async with working as work, sandbox(fs, run) if sandbox else nullcontext():
             if resumed and not sandboxed and (await fs.runs.status(run.name)).is_sandboxed:
                 raise NotPermitted(f"copy {run.name} has just been sandboxed", hint="try again")
+            if resumed:
+                await run_branch.follow(fs, run)
+            elif options.name and options.repository:
+                await run_branch.name_owners_work(options.repository, options)
             await recorder.before()
             code, is_lost = await _serve(program, fs, mount, run, place, below, options, recorder)
             await recorder.after()

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -40,6 +41,9 @@ from nokv.client.paths import (
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
 from nokv.client.tokens import Tokens
+from nokv.client.versions.branches import naming
+from nokv.client.versions.branches.committed_scan import CommittedScanner
+from nokv.client.versions.branches.result import Followed
 from nokv.client.versions.checkouts.scan import BYTES_MAX, Scanner
 from nokv.client.versions.checkouts.start import Adjust, uploaded
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
@@ -171,6 +175,8 @@ class _Origin(NamedTuple):
     shard: int
     at: str | None = None
     adjust: Adjust | None = None
+    message: str = ""
+    """Of the snapshot with which the copy begins."""
 
 
 @checked_methods
@@ -229,6 +235,7 @@ class Runs(Part):
         local: str | os.PathLike[str],
         name: str = "",
         *,
+        branch: str = "",
         exclude: Names = (),
         max_bytes: int | None = None,
         command: Words = (),
@@ -242,25 +249,37 @@ class Runs(Part):
         Args:
             local: the top of the checkout.
             name, command, sandboxed: as in `start`.
+            branch: begin on this new branch at the checkout's HEAD, without its uncommitted work,
+                as `git worktree add -b` does. An empty `name` is then that of the branch, with `-`
+                for `/`. Later commits arrive by `follow`.
             exclude: untracked files and folders to leave out, relative to `local`.
             max_bytes: the limit of its size; None: 5 GiB.
 
         Raises:
-            AlreadyExists: the caller has a copy of this name.
+            AlreadyExists: the caller has a copy of this name, or the checkout has the branch.
             NotPermitted: the checkout contains the home, or belongs to another user.
             NotSupported: a fetch would fail, as in a linked worktree or a partial clone.
             ResultTooLarge: the checkout is too large.
             SourceChanged: git keeps changing the repository.
         """
         await self._need_formats(0, sandboxed=sandboxed)
+        if branch:
+            name = name or naming.copy_name(branch)
         if name:
             _check_name(name)
             if await self._has_snapshot(name):
                 raise _taken(name)
         paths = [exclude] if isinstance(exclude, str) else exclude
-        scanner = Scanner(local, paths, BYTES_MAX if max_bytes is None else max_bytes)
-        async with uploaded(self._core, self._options, scanner) as (path, adjust):
-            origin = _Origin(path, 0, adjust=adjust)
+        limit = BYTES_MAX if max_bytes is None else max_bytes
+        async with AsyncExitStack() as stack:
+            scanner = Scanner(local, paths, limit)
+            if branch:
+                await asyncio.to_thread(naming.check_new, scanner.top, branch)
+                scratch = Path(stack.enter_context(TemporaryDirectory(prefix="nokv-branch-")))
+                scanner = CommittedScanner(local, paths, limit, branch, scratch)
+            uploading = uploaded(self._core, self._options, scanner)
+            path, adjust = await stack.enter_async_context(uploading)
+            origin = _Origin(path, 0, adjust=adjust, message=naming.message_for(branch))
             return await self._start(origin, name, command, sandboxed=sandboxed)
 
     async def _need_formats(self, shard: int, *, sandboxed: bool) -> None:
@@ -309,7 +328,9 @@ class Runs(Part):
                         await self._do(RemoveTree(directory, last))
                     raise
             lease = lease_ns(LEASE_S, hold=False)
-            await self._do(SnapshotCreate(there, self._snapshot(name), original, lease))
+            await self._do(
+                SnapshotCreate(there, self._snapshot(name), original, lease, origin.message)
+            )
         return True
 
     async def _has_snapshot(self, name: str) -> bool:
@@ -782,10 +803,9 @@ class Runs(Part):
         checkout = _checkout_of(run, path) if run.checkout else None
         mark = f"{run.snapshot}-{os.urandom(4).hex()}"
         original = run.path if path is None or checkout else path
-        pins = [
-            (_address(run), f"{mark}-new"),
-            *[(address(original), f"{mark}-0")] * (not checkout),
-        ]
+        pins = [(_address(run), f"{mark}-new")]
+        if not checkout:
+            pins.append((address(original), f"{mark}-0"))
         states: list[SnapshotReply | SnapshotMade] = [await snapshots.get(run.snapshot)]
         async with AsyncExitStack() as stack:
             for at, pin in pins:
@@ -793,7 +813,8 @@ class Runs(Part):
                 stack.push_async_callback(snapshots.delete, pin)
             home = await self._core.shards.core(shard_of(states[0].version))
             local = checkout or local_tree(self._core, os.fsdecode(plain_path(original)))
-            found = await Fetch(home, self._options, Copy(run.name, run.created_ns), local).run(
+            copy = Copy(run.name, run.created_ns, await self.branch(name))
+            found = await Fetch(home, self._options, copy, local).run(
                 [(At(one.view, one.inode), one.version) for one in states],
                 Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
                 checkout,
@@ -801,6 +822,38 @@ class Runs(Part):
         with suppress(NokvError):
             await self.renew(name)
         return found
+
+    async def branch(self, name: str) -> str:
+        """Return the `branch` with which `start_checkout` has made a copy; otherwise nothing."""
+        start = await find_snapshot(self._core, self._options, (await self.get(name)).snapshot)
+        return naming.branch_in(start.message)
+
+    async def follow(self, name: str, path: AnyPath | None = None) -> Followed:
+        """Give a copy with a `branch` its checkout's new commits, branches, tags and remote refs.
+
+        A ref moves only if it is where the last call or the start has put it, and is not checked
+        out. None is removed, and the working files remain. No program of the copy runs.
+
+        Args:
+            name: the copy.
+            path: the checkout, as in `fetch`.
+
+        Raises:
+            NotSupported: the copy has no branch of its own, or its repository is damaged.
+        """
+        from nokv.client.versions.branches.follow import Follow  # dulwich loads slowly
+
+        run, branch = await self.get(name), await self.branch(name)
+        if not (branch and run.checkout):
+            hint = "start another one in a local checkout: nokv run --branch NAME -- COMMAND"
+            raise NotSupported(f"copy {run.name} has no branch of its own", hint=hint)
+        follow = Follow(self._core, self._options, run.name, branch, _checkout_of(run, path))
+        now = f"{run.snapshot}-{os.urandom(4).hex()}-new"
+        made = await self._pin(_address(run), now, run.path)
+        try:
+            return await follow.run(At(made.view, made.inode), made.version)
+        finally:
+            await Snapshots(self._core, self._options).delete(now)
 
     async def renew(self, name: str) -> None:
         """Keep a copy for another week, unless its snapshot is held."""

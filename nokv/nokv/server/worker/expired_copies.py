@@ -115,7 +115,7 @@ class PrivateCopies:
         async with self._connect() as fs:
 
             async def find() -> dict[int, State]:
-                found = {}
+                found: dict[int, State] = {}
                 async for core in fs.core.shards.answering():
                     states = await orphans(core, fs.core.options)
                     found |= {one.snapshot.snapshot: one for one in states}

@@ -13,7 +13,7 @@ from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.client import Restored
 from nokv.client.restoring import apply, recent_writes
-from nokv.client.versions import moments
+from nokv.client.versions import moments, recent_events
 from nokv.errors import NokvError, PermissionDenied, QuotaExceeded
 from nokv.state.ops.contents import copy
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Caller
@@ -192,7 +192,7 @@ async def test_a_released_format(state_format):
 
 @in_loop
 async def test_only_recent_writes_below_the_directory_are_reported(monkeypatch):
-    monkeypatch.setattr(recent_writes, "WINDOW", 3)
+    monkeypatch.setattr(recent_events, "WINDOW", 3)
     async with home() as (_, fs):
         for path in (f"{TOP}/log", f"{TOP}/gone", *(f"/home/{n}" for n in range(10))):
             await fs.write_bytes(path, b"1")

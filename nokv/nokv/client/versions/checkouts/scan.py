@@ -101,11 +101,19 @@ class Scanner:
 
     def whole(self, repository: dict[bytes, Stamp]) -> dict[bytes, Stamp]:
         """Add the other entries to those. Raises ResultTooLarge."""
-        found = self._walk(b"") | repository
+        found = self._chosen(self._walk(b"") | repository)
         if (total := sum([one[SIZE] for one in found.values()])) > self._max_bytes:
             sizes = f"{display.size(total)}, which is over {display.size(self._max_bytes)}"
             raise self._too_large(sizes, found, by_size=True)
         return found
+
+    def _chosen(self, found: dict[bytes, Stamp]) -> dict[bytes, Stamp]:
+        """Return the entries of the copy, given those of the checkout."""
+        return found
+
+    def source(self, path: bytes) -> bytes:
+        """Return the local file that has the contents of a listed path."""
+        return bytes(self.top) + b"/" + path
 
     def _walk(self, start: bytes) -> dict[bytes, Stamp]:
         found: dict[bytes, Stamp] = {}

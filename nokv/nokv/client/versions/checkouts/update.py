@@ -56,7 +56,6 @@ class Update:
 
     def __init__(self, workspace: Workspace, scanner: Scanner) -> None:
         self._workspace, self._scanner = workspace, scanner
-        self._local = bytes(scanner.top) + b"/"
         self._manifest, self._pending = (*workspace.root, MANIFEST), (*workspace.root, PENDING)
         self._stored: Manifest = {}
         self._found: dict[bytes, Stamp] = {}
@@ -137,7 +136,7 @@ class Update:
                 if stat.S_ISDIR(mode := self._found[path][MODE]):
                     yield Mkdir(*self._place(path), mode & 0o777 | OWNER_ALL)
                 else:
-                    yield Symlink(*self._place(path), os.readlink(self._local + path))  # noqa: PTH115
+                    yield Symlink(*self._place(path), os.readlink(self._scanner.source(path)))  # noqa: PTH115
                 self._stored[path] = Stored(self._found[path])
 
     async def _upload(self, paths: list[bytes]) -> None:
@@ -156,7 +155,7 @@ class Update:
         files = {}
         for path in paths:
             with self._reading(path), ExitStack() as stack:
-                file = stack.enter_context(_open_plain(self._local + path))
+                file = stack.enter_context(_open_plain(self._scanner.source(path)))
                 if not stat.S_ISREG((now := os.fstat(file.fileno())).st_mode):
                     continue
                 there = self._workspace.path_of(path)
@@ -171,7 +170,7 @@ class Update:
 
     def _steady_stamp(self, path: bytes) -> Stamp:
         with self._reading(path):
-            if stamp_of(os.lstat(self._local + path)) == self._found[path]:
+            if stamp_of(os.lstat(self._scanner.source(path))) == self._found[path]:
                 return self._found[path]
         return _UNSTEADY
 

@@ -1,30 +1,30 @@
-"""Choose the objects and the refs of a fetch, and describe them."""
+"""Choose the objects and the refs of a fetch.
+
+The ref `nokv/NAME/work` leads to the copy's HEAD. If the copy has uncommitted files, the fetch adds
+a commit with them, called a *wrap-up* here. The copy never gets a wrap-up. So once the owner has
+merged or pushed one, the next fetch must continue it, although the copy's commits do not.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from dulwich.objects import Commit
-
-from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import Trees
 from nokv.client.versions.fetching.uncommitted import Uncommitted
-from nokv.client.versions.git import layout
-from nokv.client.versions.git.checkout import resolve, tips_of
+from nokv.client.versions.git import given_refs, layout
+from nokv.client.versions.git.checkout import REFS_BYTES_MAX, resolve, tips_of
 from nokv.client.versions.git.history import History
 from nokv.client.versions.git.objects import COMMIT, Objects, Raw
 from nokv.client.versions.git.transfer import Transfer
 from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.commits import kept_name, local_tips, plain_name
 from nokv.client.versions.merging.repositories.following import Sides
-from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming, shown_commit
-from nokv.errors import quoted
 
-_TRUNKS = b"refs/heads/main", b"refs/heads/master"
-_MESSAGE = b"Add the uncommitted work of copy %b\n\nNoKV-Copy: %d\n"
+_WRAP_UP: Final = b"Add the uncommitted work of copy %b\n\nNoKV-Copy: %d\n"
+"""The message, by which later fetches know the wrap-ups of their own copy."""
+
+_OWNERS_REFS: Final = (b"HEAD", b"refs/heads/", b"refs/remotes/")
 
 
 class Copy(NamedTuple):
@@ -32,6 +32,13 @@ class Copy(NamedTuple):
 
     name: str
     created_ns: int
+    branch: str = ""
+    """The branch that it has begun on, if that is its own."""
+
+
+def work_ref(name: str) -> bytes:
+    """Return the ref that the fetches of a copy set."""
+    return b"%b/%b/work" % (layout.KEPT_REFS, plain_name(name.encode()))
 
 
 class Branch:
@@ -55,119 +62,111 @@ class Branch:
         submodules: dict[bytes, bytes],
         settings: UserSettings,
     ) -> None:
-        self._sides, self._submodules = sides, submodules
-        self._label = plain_name(copy.name.encode())
-        self._message = _MESSAGE % (self._label, copy.created_ns)
-        _, source, target = sides
-        theirs, ours = (Objects(one.folder, target.form) for one in (source, target))
+        self.copy, self.sides, self.submodules = copy, sides, submodules
+        self._author = settings.author
+        self._message = _WRAP_UP % (plain_name(copy.name.encode()), copy.created_ns)
+
+        source, target = sides.source, sides.target
+        theirs, ours = Objects(source.folder, target.form), Objects(target.folder, target.form)
         self.transfer = Transfer(theirs, ours, target.shallow, strictly=True)
-        self._history, self._settings = History(self.transfer.parsed), settings
-        self._head = resolve(source.refs)
-        if self._head and (self._history.commit(self._head) or (b"",))[0] != self._head:
+        self.history = History(self.transfer.parsed)
+        self.head = resolve(source.refs)
+        """The copy's commit; empty before the first one."""
+        if self.head and not self.history.is_commit(self.head):
             raise ValueError("an object below its HEAD is missing or damaged")
-        self._files = Uncommitted(trees, sides, self._settings, self.transfer)
-        self.ref = b"%b/%b/work" % (layout.KEPT_REFS, self._label)
+        self.files = Uncommitted(trees, sides, settings, self.transfer)
+
+        self.ref = work_ref(copy.name)
         self.old = resolve(target.refs, self.ref)
-        self._continued, self._is_rewritten = self._used_commits()
-        self.tip = self._with_uncommitted(changed)
-        self.kept = self._keep()
+        """The result of the previous fetch; empty if there was none."""
+        used, wrap_ups = self._used_wrap_ups()
+        continued = [name for name in used if self._can_continue(name, wrap_ups)]
+        self.is_rewritten = len(continued) < len(used)
+        """The owner has used commits that the copy has left since."""
+        self.tip = self._new_tip(self._working_tree(changed, continued), continued)
+        self.kept = self._further_refs()
         """The name and the id of each further ref."""
 
-    def _used_commits(self) -> tuple[list[bytes], bool]:
-        """Return the newest commits of earlier fetches that the owner has merged or pushed.
+    def _used_wrap_ups(self) -> tuple[list[bytes], set[bytes]]:
+        """Return the newest wrap-ups that the owner has merged or pushed, and all of them.
 
-        The new tip must continue them, or a merge would keep what the copy has taken back since.
-        It cannot continue one whose parent the copy has rewritten, because that would revert the
-        parent. The second result is whether such a commit exists.
+        The new tip must continue the former, or a merge would keep what the copy has taken back.
         """
-        refs, history = self._sides.target.refs, self._history
-        tips = (resolve(refs, one) for one in refs if one.startswith(self.ref))
-        earlier = history.beyond(tips, [self._head])
-        made = {name for name, one in earlier.items() if one.message == self._message}
-        owned = (one for one in refs if one.startswith((b"HEAD", b"refs/heads/", b"refs/remotes/")))
-        known = (resolve(refs, one) for one in owned if not one.startswith(layout.KEPT_REFS + b"/"))
-        used = made - history.beyond(made, known).keys()
-        used -= {parent for name in used for parent in earlier[name].parents}
-        continued = [one for one in used if history.beyond([one], [self._head]).keys() <= made]
-        return sorted(continued), len(continued) < len(used)
+        refs = self.sides.target.refs
+        fetched = [resolve(refs, name) for name in refs if name.startswith(self.ref)]
+        not_in_copy = self.history.beyond(fetched, [self.head])
+        wrap_ups = {name for name, commit in not_in_copy.items() if commit.message == self._message}
+        owned = [
+            resolve(refs, name)
+            for name in refs
+            if name.startswith(_OWNERS_REFS) and not layout.is_kept_ref(name)
+        ]
+        used = wrap_ups - self.history.beyond(wrap_ups, owned).keys()
+        superseded = {parent for name in used for parent in not_in_copy[name].parents}
+        return sorted(used - superseded), wrap_ups
 
-    def _with_uncommitted(self, changed: set[bytes]) -> bytes:
-        history, first = self._history, resolve(self._sides.base.refs)
-        tips = self._head, *self._continued
-        committed = {path for one in tips for path in history.changes(first, one)}
-        head = history.commit(self._head)
-        tree = self._files.tree(head[1].tree if head else b"", changed, committed, self._submodules)
-        is_new = self._head in history.beyond([self._head], self._continued)
-        parents = [self._head] * is_new + self._continued
-        commits = [one for _, one in filter(None, map(history.commit, parents))]
-        if [one.tree for one in commits] == [tree]:
+    def _can_continue(self, wrap_up: bytes, wrap_ups: set[bytes]) -> bool:
+        """Return whether the copy still has all of its own commits below a wrap-up.
+
+        Otherwise a child with the copy's files would revert those that it has rewritten.
+        """
+        return self.history.beyond([wrap_up], [self.head]).keys() <= wrap_ups
+
+    def _working_tree(self, changed: set[bytes], continued: list[bytes]) -> bytes:
+        """Return the id of the tree that `git add -A` would make in the copy."""
+        first = resolve(self.sides.base.refs)
+        in_commits: set[bytes] = set()
+        for tip in self.head, *continued:
+            in_commits.update(self.history.changes(first, tip))
+        committed = self.history.tree_of(self.head)
+        return self.files.tree(committed, changed, in_commits, self.submodules)
+
+    def _new_tip(self, tree: bytes, continued: list[bytes]) -> bytes:
+        """Return a commit with this tree that has the copy's HEAD and those wrap-ups."""
+        parents = list(continued)
+        if self.head in self.history.beyond([self.head], continued):
+            parents.insert(0, self.head)
+        if len(parents) == 1 and self.history.tree_of(parents[0]) == tree:
             return parents[0]
-        old = history.commit(self.old)
-        if old and (old[1].tree, old[1].parents, old[1].message) == (tree, parents, self._message):
+        if self._is_wrap_up(self.old, tree, parents):  # so that a repeated fetch changes nothing
             return self.old
-        when = max([int(time.time()), *(one.commit_time for one in commits)])
-        who = b"%b %d %b" % (self._settings.author, when, time.strftime("%z").encode())
-        lines = [b"tree " + tree, *(b"parent " + one for one in parents)]
+        return self._add_wrap_up(tree, parents)
+
+    def _is_wrap_up(self, name: bytes, tree: bytes, parents: list[bytes]) -> bool:
+        if (found := self.history.commit(name)) is None:
+            return False
+        _, commit = found
+        return commit.tree == tree and commit.parents == parents and commit.message == self._message
+
+    def _add_wrap_up(self, tree: bytes, parents: list[bytes]) -> bytes:
+        # Walks by date go wrong if a commit is older than its parents.
+        when_s = int(time.time())
+        for _, parent in filter(None, map(self.history.commit, parents)):
+            when_s = max(when_s, parent.commit_time)
+        who = b"%b %d %b" % (self._author, when_s, time.strftime("%z").encode())
+        lines = [b"tree " + tree]
+        lines += [b"parent " + parent for parent in parents]
         lines += [b"author " + who, b"committer " + who, b"", self._message]
         return self.transfer.add(Raw(COMMIT, b"\n".join(lines)))
 
-    def _keep(self) -> dict[bytes, bytes]:
-        old, theirs, _ = (tips_of(one.refs, one.stashes) for one in self._sides)
-        tips = sorted(local_tips(theirs - old) | ({(b"work", self.old)} if self.old else set()))
-        if self.transfer.missing(value for _, value in tips):
+    def _further_refs(self) -> dict[bytes, bytes]:
+        """Return refs for the previous tip, and for the copy's branches, tags and stashes.
+
+        Only those are needed that the new tip does not keep, and that the owner has not given.
+        """
+        base, source, target = self.sides
+        given = given_refs.decode(source.folder.read(given_refs.FILE, REFS_BYTES_MAX))
+        inherited = tips_of(base.refs, base.stashes) | set(given.items())
+        tips = local_tips(tips_of(source.refs, source.stashes) - inherited)
+        if self.old:
+            tips.add((b"work", self.old))
+        values = [value for _, value in tips]
+        if self.transfer.missing(values):
             raise ValueError("an object below one of its refs is missing or damaged")
-        lost = self._history.beyond((value for _, value in tips), [self.tip])
-        prefix = self.ref.removesuffix(b"work")
-        return {
-            kept_name(prefix, name, value, self._sides.target.refs): value
-            for name, value in tips
-            if value in lost
-            or (self._history.commit(value) or (b"",))[0] != value  # or it is a tag
-        }
-
-    def report(self) -> Fetched:
-        """Describe the branch."""
-        target = self._sides.target
-        ref, *kept = (one.removeprefix(b"refs/remotes/").decode() for one in (self.ref, *self.kept))
-        commits = self._history.beyond([self.tip], [resolve(target.refs)])
-        remotes = [
-            one[-1].decode(errors="replace")
-            for one in target.config.sections()
-            if one[0] == b"remote"
-        ]
-        remote = quoted(remotes[0]) if len(remotes) == 1 else "origin"
-        # Unreviewed work must not land on one of the owner's branches.
-        is_taken = b"refs/heads/" + self._label in (*target.refs, *_TRUNKS)
-        branch = "nokv/" * is_taken + self._label.decode()
-        steps = (
-            ("read it", f"git log -p ..{ref}"),
-            ("merge it", f"git merge {ref}"),
-            ("push it", f"git push {remote} {ref}:refs/heads/{branch}"),
-        )
-        return Fetched(
-            ref,
-            self.tip.decode(),
-            self.tip != self._head,
-            tuple(shown_commit(*one) for one in islice(commits.items(), COMMITS_MAX)),
-            tuple(kept),
-            tuple(self._warnings(commits)),
-            steps * bool(commits),
-        )
-
-    def _warnings(self, commits: dict[bytes, Commit]) -> Iterator[str]:
-        added: set[bytes] = set()
-        for name, one in commits.items():
-            changes = self._history.changes(next(iter(one.parents), b""), name)
-            added.update(path for path, value in changes.items() if value)
-        text = "the commits add paths that you ignore, and git merge would overwrite yours"
-        yield from naming(text, [*filter(self._files.is_ignored, added)])
-        submodules = {one + b"/" for one in self._submodules}
-        for reason, paths in self._files.left_out.items():
-            yield from naming(f"changes remain in the copy, because {reason}", paths - submodules)
-        if self._is_rewritten:
-            yield (
-                "the copy has left commits that you have merged or pushed,"
-                " so git merge keeps their changes"
-            )
-        if self._sides.source.unfinished:
-            yield "the copy is within a merge or rebase, so files may have conflict markers"
+        unreachable = self.history.beyond(values, [self.tip])
+        prefix, kept = self.ref.removesuffix(b"work"), {}
+        for name, value in sorted(tips):
+            is_tag_object = not self.history.is_commit(value)  # no commit keeps it
+            if value in unreachable or is_tag_object:
+                kept[kept_name(prefix, name, value, target.refs)] = value
+        return kept

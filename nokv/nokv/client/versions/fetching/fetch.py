@@ -17,6 +17,7 @@ from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.branch import Branch, Copy
 from nokv.client.versions.fetching.local_folder import LocalFolder, Vanished
 from nokv.client.versions.fetching.local_writer import LocalWriter
+from nokv.client.versions.fetching.report import report
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.git import layout
@@ -133,8 +134,9 @@ class Fetch:
         links = {one: submodules[posixpath.join(work, one)] for one in _below(work, {*submodules})}
         local = self._local / os.fsdecode(work) if self._local else None
         settings = UserSettings(sides.target.config, local)
-        branch = Branch(self._copy, trees, sides, _below(work, changed), links, settings)
-        found, own = branch.report(), _below(path, changed)
+        named = self._copy._replace(branch="") if work else self._copy  # a submodule has its own
+        branch = Branch(named, trees, sides, _below(work, changed), links, settings)
+        found, own = report(branch), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))

@@ -10,8 +10,9 @@ from typing import Final
 from dulwich.objects import S_IFGITLINK, S_ISGITLINK, ObjectID, Tree
 
 from nokv.client.versions.fetching.stored_folder import StoredFolder, Trees
-from nokv.client.versions.git.checkout import Checkout
+from nokv.client.versions.git.checkout import Checkout, resolve
 from nokv.client.versions.git.folder import Folder, is_directory, is_file
+from nokv.client.versions.git.history import History
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
 from nokv.client.versions.git.path_rules import Attributes, PathRules, prefixes
 from nokv.client.versions.git.transfer import Transfer
@@ -51,6 +52,7 @@ class Uncommitted:
         self.left_out: dict[str, set[bytes]] = defaultdict(set)
         """A reason -> the changed paths that remain only in the copy."""
         self._base, self._copy, _ = trees
+        self._first = sides.base
         self._settings, self._transfer = settings, transfer
         self._rules = [*map(self._rules_of, trees, sides)]
         tracked = [{entry[0] for entry in one.index.entries} for one in sides]
@@ -80,6 +82,32 @@ class Uncommitted:
     def is_ignored(self, path: bytes) -> bool:
         """Return whether the original ignores a path, or did so when the copy began."""
         return path not in self._ours and any(one.ignores(path) for one in self._rules[::2])
+
+    def uncommitted_at_start(self, history: History, paths: set[bytes]) -> list[bytes]:
+        """Return those of the paths whose first working files differed from the first commit."""
+        wanted = sorted(paths - _skipped(self._first).keys())
+        committed, found = history.file_ids(resolve(self._first.refs), wanted), []
+        for first in range(0, len(wanted), _TOGETHER):
+            self._base.read_many(some := wanted[first : first + _TOGETHER], _SMALL_BYTES)
+            found += [path for path in some if self._differed(path, committed.get(path))]
+        return found
+
+    def _differed(self, path: bytes, committed: bytes | None) -> bool:
+        """Return False also for a file that only a filter could compare."""
+        node = self._base.find([path]).get(path)
+        if node is None or is_directory(node):
+            return committed is not None
+        if committed is None:
+            return True
+        attributes = self._rules[0].attributes(path)
+        if node.size > OBJECT_BYTES_MAX or any(attributes.get(name) for name in _FILTERS):
+            return False
+        if stat.S_ISLNK(node.mode):
+            data = self._base.read_link(path)
+        else:
+            data = self._base.read(path, OBJECT_BYTES_MAX)
+        forms = data, data.replace(b"\r\n", b"\n")
+        return all(Raw(BLOB, form).id(self._first.form) != committed for form in forms)
 
     def tree(
         self,

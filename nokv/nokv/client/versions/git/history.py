@@ -7,6 +7,7 @@ import math
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cache
 from typing import Final
 
 from dulwich.objects import S_ISGITLINK, Commit, ShaFile, Tag, Tree
@@ -37,6 +38,16 @@ class History:
                     last = found.object[1]
                 self._commits[name] = (last, found) if isinstance(found, Commit) else None
         return self._commits[name]
+
+    def is_commit(self, name: bytes) -> bool:
+        """Return whether an id is that of an intact commit, and not of a tag."""
+        found = self.commit(name)
+        return found is not None and found[0] == name
+
+    def tree_of(self, name: bytes) -> bytes:
+        """Return the id of a commit's tree; nothing if there is no such commit."""
+        found = self.commit(name)
+        return b"" if found is None else found[1].tree
 
     def beyond(self, tips: Iterable[bytes], known: Iterable[bytes]) -> dict[bytes, Commit]:
         """Return what `git rev-list TIPS --not KNOWN` lists, up to WALK_MAX commits.
@@ -73,8 +84,7 @@ class History:
 
         Raises ResultTooLarge or ValueError.
         """
-        before, after = (one[1].tree if one else b"" for one in map(self.commit, (old, new)))
-        found, waiting = {}, [(b"", before, after)]
+        found, waiting = {}, [(b"", self.tree_of(old), self.tree_of(new))]
         while waiting:
             above, *trees = waiting.pop()
             left, right = map(self._entries, trees)
@@ -87,6 +97,18 @@ class History:
                     waiting.append((path, left.get(name, b""), right.get(name, b"")))
                 else:
                     found[path] = right.get(name, b"")
+        return found
+
+    def file_ids(self, commit: bytes, paths: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the ids of those paths that are files in a commit. Raises ValueError."""
+        entries, found = cache(self._entries), {}
+        for path in paths:
+            *folders, name = path.split(b"/")
+            tree = self.tree_of(commit)
+            for folder in folders:
+                tree = entries(tree).get(folder + b"/", b"")
+            if name in entries(tree):
+                found[path] = entries(tree)[name]
         return found
 
     def _entries(self, tree: bytes) -> dict[bytes, bytes]:

@@ -119,7 +119,7 @@ def run_before(monkeypatch, kind, name, script):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("step", [(Branch, "_with_uncommitted"), (LocalWriter, "set_ref")])
+@pytest.mark.parametrize("step", [(Branch, "_working_tree"), (LocalWriter, "set_ref")])
 def test_a_repack_during_a_fetch(fs, monkeypatch, step):
     run = worked(fs)
     first = fs.runs.fetch("fix")

@@ -1,0 +1,1 @@
+"""Copies of a local checkout that have a branch of their own, as a git worktree has."""
