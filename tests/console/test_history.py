@@ -56,3 +56,16 @@ def test_a_removed_directory_is_found_and_restored(tab, root, cluster):
     tab.click("Bring these back")
     assert root.read(f"{top}/one.tex") == b"one"
     assert tab.open("/files", path=top, at="@3d") == 404
+
+
+def test_a_copy_is_rewound_and_that_is_undone(tab, agent, root):
+    number = agent.fs.runs.keep_state(agent.name)
+    agent.fs.write_text(f"{agent.copy}/<b>late", "x")
+    agent.fs.runs.keep_state(agent.name)
+    tab.click("Review", agent.name, "Rewind…")
+    assert "<b>late" in tab.texts(f"#state-{number + 1} code")
+    tab.audit("review-states")
+    tab.click(f"Rewind to {number}")
+    assert not root.exists(f"{agent.copy}/<b>late")
+    tab.click("Undo the rewind")
+    assert root.exists(f"{agent.copy}/<b>late")

@@ -52,7 +52,7 @@ def test_the_operator_merges_undoes_and_discards_the_copy_of_an_agent(tab, agent
     tab.click("Review", agent.name, "Discard…", "Cancel", "Discard…")
     tab.audit("review-discard")
     assert agent.fs.runs.list()
-    tab.click("Discard permanently")
+    tab.click("Discard the copy")
     assert not agent.fs.runs.list()
 
 
@@ -63,7 +63,8 @@ def test_the_page_asks_again_if_the_copy_has_changed(tab, agent, root, is_clone)
         root.clone(agent.path, copy)
     root.create(f"{copy}/seen")
     tab.click("Review", copy if is_clone else agent.name)
-    for late, buttons in (("one", ["Merge"]), ("two", ["Discard…", "Discard permanently"])):
+    discard = "Discard permanently" if is_clone else "Discard the copy"
+    for late, buttons in (("one", ["Merge"]), ("two", ["Discard…", discard])):
         root.write_text(f"{copy}/{late}", f"{late}\n")
         tab.click(*buttons)
         expect(tab.page.get_by_role("alert")).to_be_visible()
@@ -132,7 +133,7 @@ def test_a_rollback_and_a_discard_after_it_ask_again(tab, agent, root):
     tab.click("Review", agent.name, "Merge")
     root.rollback(agent.path, agent.name)
     for remains in (True, False):
-        tab.click("Discard…", "Discard permanently")
+        tab.click("Discard…", "Discard the copy")
         assert root.exists(agent.copy) == remains
     tab.open("/files/rollback", path=agent.path, to=agent.name)
     root.create(f"{agent.path}/unseen")
@@ -182,7 +183,7 @@ def test_a_copy_without_its_original_is_shown_and_discarded(tab, agent, root):
     tab.click("Review", agent.name)
     assert tab.texts("#change-1 :is(.del, .add) .text") == ["lr: 0.03", "lr: 0.001"]
     tab.audit("review-error")
-    tab.click("Discard…", "Discard permanently")
+    tab.click("Discard…", "Discard the copy")
     assert not root.exists(agent.copy)
 
 
@@ -224,7 +225,7 @@ def test_a_conflict_shows_each_side_against_the_newest_base(tab, agent):
     tab.audit("past-merge")
 
 
-@pytest.mark.parametrize("buttons", [["Merge"], ["Discard…", "Discard permanently"]])
+@pytest.mark.parametrize("buttons", [["Merge"], ["Discard…", "Discard the copy"]])
 def test_left_out_paths_remain_so_and_decisions_remain_guarded(tab, agent, root, buttons):
     tab.click("Review", agent.name, "Leave out")
     tab.page.get_by_label("Pattern to leave out").fill("*.png")

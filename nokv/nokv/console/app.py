@@ -24,6 +24,7 @@ Handler = Callable[[Visit], Awaitable[Response]]
 VIEWS: Final[dict[str, Handler]] = {
     "/": review.listing,
     "/review": review.changes,
+    "/review/states": review.states,
     "/files": files.browse,
     "/files/open": files.jump,
     "/files/citation": files.citation,
@@ -44,6 +45,7 @@ CHANGES: Final[dict[str, Handler]] = {
     "/review/merge": review.merge,
     "/review/fetch": review.fetch,
     "/review/leave-out": review.leave_out,
+    "/review/rewind": review.rewind,
     "/review/discard": review.discard,
     "/files/snapshots": versions.take_snapshot,
     "/files/rollback": versions.roll_back,

@@ -167,6 +167,20 @@ async def fetch(visit: Visit) -> Response:
     return visit.page("fetched", subject=subject, found=found)
 
 
+async def states(visit: Visit) -> Response:
+    """List the states of a private copy."""
+    subject = await _copy(visit.fs, visit.get("copy"), await _owners(visit))
+    return visit.page(
+        "states", subject=subject, states=await visit.fs.runs.states(visit.get("copy"))
+    )
+
+
+async def rewind(visit: Visit) -> Response:
+    """Bring a private copy back to one of its states."""
+    done = await visit.fs.runs.rewind(visit.get("copy"), visit.number("state"))
+    return go(url("/review/states", copy=visit.get("copy"), undo=done.undo, done="rewound"))
+
+
 async def leave_out(visit: Visit) -> Response:
     """Add a pattern to the URL of a review. A form with GET would alter the names in it."""
     patterns = [*visit.query.get("without_all", ()), visit.get("pattern").strip()]

@@ -24,7 +24,7 @@ OPTIONS: Final = ("branch", "upload", "exclude", "max_size")
 def add_checkout(parser: argparse._ActionsContainer) -> None:
     """Add `OPTIONS`."""
     parser.add_argument(
-        "--branch", type=filled, default="", metavar="NAME",
+        "--branch", type=_branch, metavar="NAME",
         help="begin on this new branch, at your HEAD and without your uncommitted work; the same"
         " command continues the copy, and brings your new commits",
     )  # fmt: skip
@@ -41,6 +41,12 @@ def add_checkout(parser: argparse._ActionsContainer) -> None:
         "--max-size", type=size_bytes, metavar="SIZE",
         help="refuse a larger checkout (default: 5GiB)",
     )  # fmt: skip
+
+
+def _branch(text: str) -> str:
+    if not text:  # as from an unset variable; the copy would be on the owner's branch
+        raise argparse.ArgumentTypeError("the name is empty")
+    return text
 
 
 def top_of(directory: Path) -> Path | None:
@@ -121,7 +127,7 @@ async def start(fs: AsyncClient, options: argparse.Namespace, *, sandboxed: bool
         return await fs.runs.start_checkout(
             options.checkout,
             options.name,
-            branch=options.branch,
+            branch=options.branch or "",
             exclude=[str(Path.cwd() / one) for one in options.exclude],
             max_bytes=options.max_size,
             command=options.command,

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv.client.versions.checkouts.scan import GIT, MODE, Scanner, Stamp, stamp_of
+from nokv.client.versions.checkouts.scan import GIT, MODE, SIZE, Scanner, Stamp, stamp_of
 from nokv.client.versions.git import given_refs, layout
 from nokv.client.versions.git.own_repository import OwnRepository
 from nokv.errors import NotSupported
@@ -50,6 +50,14 @@ class CommittedScanner(Scanner):
         self._dropped: set[bytes] = set()
         self._replaced: dict[bytes, bytes] = {}
         """The scratch files, by their paths in the copy."""
+
+    def repository(self) -> dict[bytes, Stamp]:
+        """See `Scanner`. Git touches a shared index whenever it reads it, but never changes it."""
+        found = super().repository()
+        for path, stamp in found.items():
+            if b"/sharedindex." in path:
+                found[path] = stamp[MODE], stamp[SIZE], 0, 0, 0
+        return found
 
     def source(self, path: bytes) -> bytes:
         """See `Scanner`."""

@@ -32,7 +32,7 @@ def inside(fs, run, script):
         pytest.param("git update-index --split-index; chmod +x a; rm l", marks=pytest.mark.more),
         pytest.param("git switch -q --detach; git init -q inner", marks=pytest.mark.more),
         pytest.param(
-            "git switch -qc b @~2; commit a 2; git merge main || git worktree add -q ../w",
+            "git worktree add -q ../w; (cd ../w; commit a 2); commit a 3; git merge w || true",
             marks=pytest.mark.more,
         ),
     ],
