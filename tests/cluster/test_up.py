@@ -63,6 +63,16 @@ def test_the_default_cluster_is_found_until_it_is_stopped(
     assert "nokv up" in nokv("ls", "/").err
 
 
+@pytest.mark.more
+def test_a_removal_names_the_cache(nokv: Nokv, default: Path, monkeypatch) -> None:
+    monkeypatch.setenv("NOKV_CACHE_DIR", str(default.with_name("cache")))
+    assert nokv("up").code == 0
+    with sdk.connect_sync() as fs:
+        fs.write_bytes("/large", bytes(range(256)) * 1000)
+    assert nokv("warm", "/large").code == 0
+    assert "nokv cache clear" in nokv("down", "--remove").err
+
+
 @pytest.mark.long
 def test_a_taken_port_leaves_nothing_and_free_ports_help(nokv: Nokv, default: Path) -> None:
     with socket.create_server(("127.0.0.1", up_down.HTTP_PORT)):

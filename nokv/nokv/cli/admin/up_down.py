@@ -757,7 +757,24 @@ def _down(options: argparse.Namespace) -> int:
                 f"its objects remain in {_place(store)}: a new cluster needs another place."
                 " If this one was restored, they also belong to its original"
             )
+        _note_cache()
     return 0 if is_shipped or options.remove else EXIT_FAILED
+
+
+def _note_cache() -> None:
+    """Name the user's disk cache, which remains because other clusters share it."""
+    from nokv.default_cache import find_default, is_default
+    from nokv.objects.cache.disk import find_cache
+    from nokv.objects.cache.files_eviction import CacheFolder
+
+    with suppress(OSError):
+        settings = find_default(None) if is_default(None) else find_cache(None, None)
+        if not (settings and settings.directory):
+            return
+        cache = CacheFolder(settings.directory, None)
+        if cache.path.exists() and (used_bytes := cache.measure().used_bytes):
+            text = f"{output.size(used_bytes)} of file contents remain in the cache {cache.path}"
+            output.note(text, "delete them: nokv cache clear")
 
 
 def _ship(folder: ClusterFolder) -> bool:

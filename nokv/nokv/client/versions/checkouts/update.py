@@ -1,9 +1,10 @@
-"""Make the workspace equal to its checkout. A changed entry is removed and stored anew."""
+"""Make the workspace equal to its checkout. An entry with new contents is stored anew."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import hashlib
 import os
 import stat
 import time
@@ -17,19 +18,22 @@ from msgspec import Struct, msgpack
 from nokv.client.files import local_tree
 from nokv.client.files.publish_plan import BATCH_LEVELS, OWNER_ALL, PlannedFile
 from nokv.client.files.small_file_packs import PACK_FILES_MAX, PACKED_BYTES_MAX
-from nokv.client.versions.checkouts.scan import CTIME, MODE, SIZE, Scanner, Stamp, stamp_of
+from nokv.client.versions.checkouts.scan import CTIME, MODE, MTIME, SIZE, Scanner, Stamp, stamp_of
 from nokv.client.versions.checkouts.workspace import MANIFEST, PENDING, Workspace
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import NotADirectory, NotFound, SourceChanged
 from nokv.objects.transfer.upload_sources import in_thread
 from nokv.progress import report_step
 from nokv.types import display
-from nokv.types.commands import InnerOp, Mkdir, RemoveTree, Symlink, Unlink
+from nokv.types.commands import InnerOp, Mkdir, RemoveTree, SetAttr, Symlink, Unlink
+from nokv.types.results import Made
 from nokv.types.values import At
+from nokv.wire.codec import expect
 
 ROUNDS: Final = 8
 """Attempts to store a repository while git changes it."""
 PARALLEL: Final = 4
+READ_BYTES: Final = 1024 * 1024
 
 TICK_NS: Final = 20_000_000
 COARSE_TICK_NS: Final = 2_000_000_000 + TICK_NS
@@ -45,6 +49,8 @@ class Stored(Struct, array_like=True, gc=False):
     stamp: Stamp
     inode: int = 0
     ctime_ns: int = 0
+    digest: bytes = b""
+    """The SHA-256 of a regular file; empty if it is not known."""
 
 
 Manifest = dict[bytes, Stored]
@@ -84,11 +90,22 @@ class Update:
     async def _apply(self) -> None:
         found, stored = self._found, self._stored
         stale = {path: one.stamp for path, one in stored.items() if one.stamp != found.get(path)}
-        removed = _topmost(self._forget(set(stale)))
+        alike = [path for path in stale if _may_be_alike(stored[path], found.get(path))]
+        await asyncio.sleep(_racy_s([found[one][CTIME] for one in alike]))
+        kept = await asyncio.to_thread(self._unchanged, alike)
+        removed = _topmost(self._forget(stale.keys() - kept.keys()))
         new = [path for path in found if path not in stored]
-        if not (removed or new):
+        if not (stale or new):
             return
-        await self._workspace.write({self._pending: b"\0".join(_topmost({*removed, *new}))})
+        touched = {path: op for path, op in kept.items() if op}
+        pending = _topmost({*removed, *new, *touched})
+        await self._workspace.write({self._pending: b"\0".join(pending)})
+        for path in kept:
+            stored[path].stamp = found[path]
+        for some in self._batches([*touched]):
+            results = await self._workspace.change([touched[one] for one in some])
+            for path, result in zip(some, results, strict=True):
+                stored[path].ctime_ns = expect(result, Made).attr.ctime_ns
         for some in self._batches(removed):
             await self._workspace.change([self._removal(one, stale[one][MODE]) for one in some])
         await asyncio.sleep(_racy_s([found[one][CTIME] for one in new]))
@@ -101,6 +118,32 @@ class Update:
         large = [[one] for one, size in sizes.items() if size > PACKED_BYTES_MAX]
         await in_parallel(small + large, self._upload, PARALLEL)
         await self._finish()
+
+    def _unchanged(self, paths: list[bytes]) -> dict[bytes, SetAttr | None]:
+        """Return the entries that have kept their contents, each with its change of mode and time.
+
+        A new hard link changes the ctime, so each install by pnpm or uv does that in all projects.
+        """
+        kept: dict[bytes, SetAttr | None] = {}
+        for done, path in enumerate(paths):
+            report_step(f"comparing the checkout: {len(paths) - done:,} files left")
+            old, new, at = (
+                self._stored[path],
+                self._found[path],
+                At(path=self._workspace.path_of(path)),
+            )
+            if stat.S_ISDIR(new[MODE]):
+                kept[path] = SetAttr(at, new[MODE] & 0o777 | OWNER_ALL)
+                continue
+            with self._reading(path), _open_plain(self._local + path) as file:
+                if stamp_of(now := os.fstat(file.fileno())) != new:
+                    continue
+                if _digest_of(file) == old.digest and self._steady_stamp(path) == new:
+                    kept[path] = None
+                    if (old.stamp[MODE], old.stamp[MTIME]) != (new[MODE], new[MTIME]):
+                        mode, mtime_ns = local_tree.mode_of(now), local_tree.mtime_of(now)
+                        kept[path] = SetAttr(at, mode, mtime_ns=mtime_ns)
+        return kept
 
     async def _finish(self) -> None:
         manifest = msgpack.encode(self._stored)
@@ -144,16 +187,19 @@ class Update:
         left = f"{self._left_files:,} files, {display.size(self._left_bytes)}"
         report_step(f"uploading the checkout: {left} left")
         with ExitStack() as opened:
-            files = await in_thread(None, partial(self._plan, paths, opened))
+            files, digests = await in_thread(None, partial(self._plan, paths, opened))
             inodes, ctime_ns = await self._workspace.publish([*files.values()])
         for path, file in files.items():
-            self._stored[path] = Stored(self._steady_stamp(path), inodes[file.path], ctime_ns)
+            stamp = self._steady_stamp(path)
+            self._stored[path] = Stored(stamp, inodes[file.path], ctime_ns, digests[path])
         self._left_files -= len(paths)
         self._left_bytes -= sum(self._found[one][SIZE] for one in paths)
 
-    def _plan(self, paths: list[bytes], opened: ExitStack) -> dict[bytes, PlannedFile]:
-        """Read small files, and open large ones. As with cp(1), they may change meanwhile."""
-        files = {}
+    def _plan(
+        self, paths: list[bytes], opened: ExitStack
+    ) -> tuple[dict[bytes, PlannedFile], dict[bytes, bytes]]:
+        """Read small files, open large ones, and hash both. As with cp(1), they may change."""
+        files, digests = {}, {}
         for path in paths:
             with self._reading(path), ExitStack() as stack:
                 file = stack.enter_context(_open_plain(self._local + path))
@@ -164,10 +210,13 @@ class Update:
                 if now.st_size <= PACKED_BYTES_MAX:
                     data = file.read(now.st_size)
                     files[path] = PlannedFile(there, data, len(data), *rest)
+                    digests[path] = hashlib.sha256(data).digest()
                 else:
+                    digests[path] = _digest_of(file)
+                    file.seek(0)
                     files[path] = PlannedFile(there, file, None, *rest)
                     opened.push(stack.pop_all())
-        return files
+        return files, digests
 
     def _steady_stamp(self, path: bytes) -> Stamp:
         with self._reading(path):
@@ -193,6 +242,20 @@ def _open_plain(path: bytes) -> BinaryIO:
     """Open a file for reading, without following a link or waiting for a FIFO."""
     flags = os.O_NOFOLLOW | os.O_NONBLOCK
     return open(path, "rb", opener=lambda name, usual: os.open(name, usual | flags))
+
+
+def _digest_of(file: BinaryIO) -> bytes:
+    digest = hashlib.sha256()
+    while data := file.read(READ_BYTES):
+        digest.update(data)
+    return digest.digest()
+
+
+def _may_be_alike(old: Stored, new: Stamp | None) -> bool:
+    """Return whether a stale entry can have kept its contents. An unsteady file has no size."""
+    if new is None or stat.S_IFMT(old.stamp[MODE]) != stat.S_IFMT(new[MODE]):
+        return False
+    return stat.S_ISDIR(new[MODE]) or (bool(old.digest) and old.stamp[SIZE] == new[SIZE])
 
 
 def _topmost(paths: Collection[bytes]) -> list[bytes]:

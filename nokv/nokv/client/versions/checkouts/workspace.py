@@ -113,9 +113,9 @@ class Workspace(Part):
         """Return the contents of a file."""
         return (await read_at(self._core, self._options, At(path=path), 0, None))[1]
 
-    async def change(self, ops: Sequence[InnerOp]) -> None:
-        """Run some operations atomically."""
-        await self._do(Atomic(tuple(ops)), self._fence)
+    async def change(self, ops: Sequence[InnerOp]) -> Sequence[object]:
+        """Run some operations atomically, and return their results."""
+        return expect((await self._do(Atomic(tuple(ops)), self._fence)).value, AtomicDone).values
 
     async def write(self, contents: dict[Components, bytes]) -> None:
         """Replace the contents of some files atomically."""

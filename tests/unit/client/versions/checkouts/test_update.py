@@ -35,13 +35,17 @@ def top(tmp_path):
 
 def edit(rng, top):
     path, other = (top / one for one in rng.sample(PATHS, 2))
-    kind = rng.choice(["write"] * 3 + ["hide"] * 2 + ["link", "fifo", "remove", "move", "mode"])
+    kind = rng.choice(
+        ["write"] * 3 + ["hide"] * 2 + ["link", "fifo", "remove", "move", "mode", "touch"]
+    )
     with suppress(OSError):
         if kind == "hide":  # only the ctime shows it
             for file in [top / one for one in PATHS if (top / one).is_file()][:2]:
                 before = file.stat()
                 file.write_bytes(rng.randbytes(before.st_size))
                 os.utime(file, ns=(0, before.st_mtime_ns))
+        elif kind == "touch":
+            os.utime(path, ns=(0, rng.randrange(10**9)), follow_symlinks=False)
         elif kind == "move":
             path.rename(other)
         elif kind == "mode":
@@ -256,6 +260,33 @@ def test_a_cancelled_start_closes_the_file_that_it_is_opening(top, monkeypatch):
 
     asyncio.run(main())
     assert opened.get(timeout=60).closed
+
+
+def test_unchanged_contents_are_not_stored_again(top, tmp_path):
+    (top / "d").mkdir()
+    sizes = {"d/linked": 5, "d/touched": 140_000, "d/saved": 5000, "d/edited": 140_000}
+    for name, size in sizes.items():
+        (top / name).write_bytes(bytes(size))
+
+    async def inodes(fs):
+        copy = (await fs.runs.start_checkout(top)).copy
+        assert (await stored(fs, copy))[1] == local(top)[1]
+        return {name: (await fs.stat(f"{copy}/{name}")).inode for name in sizes}
+
+    async def main():
+        async with client(1) as (_, fs):
+            await reserve(fs)
+            before = await inodes(fs)
+            (tmp_path / "link").hardlink_to(top / "d/linked")
+            (top / "d/touched").touch()
+            (tmp_path / "saved").write_bytes(bytes(5000))
+            (tmp_path / "saved").rename(top / "d/saved")
+            (top / "d/edited").write_bytes(bytes(139_999) + b"1")
+            (top / "d").chmod(0o700)
+            after = await inodes(fs)
+            assert [name for name in sizes if before[name] != after[name]] == ["d/edited"]
+
+    asyncio.run(main())
 
 
 def test_a_busy_repository_is_refused(top):
