@@ -260,6 +260,16 @@ def test_copies_share_a_home_but_no_conversation(repo: Namespace) -> None:
 
 
 @pytest.mark.mount
+def test_conversations_return_from_the_trash(repo: Namespace, fs: nokv.Client) -> None:
+    box = f"cd $R; {BOX} --home ~/agent"
+    repo.shell(f"{box} --name a {sh('echo one | tee work > ~/.gemini/tmp/said')}")
+    entry = fs.runs.discard("a")
+    repo.shell(f"{box} true")
+    fs.trash.restore(next(one for one in fs.trash.list() if one.trash == entry.trash))
+    assert repo.shell(f"{box} --resume a cat ~/.gemini/tmp/said") == "one\n"
+
+
+@pytest.mark.mount
 def test_a_home_is_at_the_usual_path_and_shows_only_grants(repo: Namespace) -> None:
     look = sh("echo $HOME; cat ~/bin/tool ~/agent/new; ! cat ~/diary; ! touch ~/store/a")
     shown = repo.shell(f"""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -46,15 +47,18 @@ async def place_of(fs: AsyncClient, run: Run, home: KeptHome) -> Path:
     """Return the place of a copy's folders, and remove those of the owner's ended copies."""
     above, own = STORE / f"{fs.core.volume.volume}-{run.owner}", _label(run)
     owner, slash, _ = run.name.rpartition("/")
-    for label in set(home.names(above)) - {own}:
-        try:
-            has_ended = _label(await fs.runs.get(owner + slash + label.partition("@")[0])) != label
-        except NotFound:
-            has_ended = True
-        except NokvError:  # its shard does not answer
-            has_ended = False
-        if has_ended:
-            home.remove(above / label)
+    ended = set()
+    with suppress(NokvError):  # a shard does not answer, so a later start removes them
+        for label in set(home.names(above)) - {own}:
+            with suppress(NotFound):
+                if _label(await fs.runs.get(owner + slash + label.partition("@")[0])) == label:
+                    continue
+            ended.add(label)
+        # A copy in the trash keeps its snapshot under another name, and can return.
+        times = {str(one.created_wall_ns) for one in await fs.snapshots.list()} if ended else ()
+        for label in ended:
+            if label.partition("@")[2] not in times:
+                home.remove(above / label)
     return above / own
 
 

@@ -135,12 +135,12 @@ class Files:
         for source in self._written.values():
             self.kept.make_directory(source)
         mounts = self._mounts("")
-        for point, (kind, *source) in mounts.items():
+        for point, (kind, *words) in mounts.items():
             if (path := self._in_kept_home(point, mounts)) is None:
                 continue
             if kind == "--symlink":
-                self.kept.make_link(path, source[0])
-            elif kind == "--ro-bind" and not Path(source[0]).is_dir():
+                self.kept.make_link(path, words[0])
+            elif kind == "--ro-bind" and not Path(words[0]).is_dir():
                 self.kept.make_file(path)
             else:
                 self.kept.make_directory(path)

@@ -37,6 +37,7 @@ from nokv.cli.mount.run_decisions import (
 )
 from nokv.cli.mount.run_rewind import rewind_copy
 from nokv.cli.mount.run_sandbox import GRANTS, add_sandbox
+from nokv.cli.mount.run_view import view_copy
 from nokv.cli.mount_paths import find
 from nokv.cli.namespace import merge
 from nokv.cli.paths import CHANGE
@@ -85,6 +86,10 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     what.add_argument(
         "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
     )
+    what.add_argument(
+        "--view", type=filled, metavar="NAME",
+        help="show a copy to your editor in the directory of --path, read-only and without .git",
+    )  # fmt: skip
     what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
     what.add_argument(
         "--fetch", type=filled, metavar="NAME",
@@ -185,6 +190,11 @@ def _run(options: argparse.Namespace) -> int:
         raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
     mount_paths.await_mount(options)
+    if options.view:
+        _refuse_command(options)
+        unused = ("sandbox", "write_back", "on", *GRANTS, *run_checkout.OPTIONS)
+        _refuse_options(options, unused, "needs a command to run")
+        return view_copy(options)
     for is_chosen, decision in (
         (options.list, list_copies),
         (options.diff, diff_copy),

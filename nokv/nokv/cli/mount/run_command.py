@@ -322,7 +322,7 @@ async def _sandbox(
         output.warn(error.message, error.hint)
     files.prepare_home()  # a refusal must leave no copy
     destinations = await run_sandbox.find_destinations(fs.core, options)
-    return partial(run_sandbox.confining, program, files, destinations)
+    return partial(run_sandbox.confining, program, files, destinations, options)
 
 
 async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) -> int:

@@ -11,6 +11,7 @@ from nokv.cli import mount_paths, output
 from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
+from nokv.cli.mount import run_view
 from nokv.cli.namespace import merge
 from nokv.cli.namespace.diff import Totals, fields_of, line_of, print_patch_of_run
 from nokv.errors import (
@@ -271,6 +272,8 @@ async def say_next(
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         more = ["--skip-ignored"] * (skips and verb == "merge")
         say(f"{verb}: {output.command(options.printed, 'run', *words, *more)}")
+    if run.checkout or options.sandbox:
+        say(f"show it to an editor: {run_view.command_for(name, options)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
     _warn_if_renewed(name, options)
 

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled
+from nokv.cli.mount import run_view
 from nokv.errors import ConfigError, NotPermitted, UsageError
 from nokv.user_folders import user_folder
 from nokv.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
@@ -162,11 +163,19 @@ def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path
 
 @asynccontextmanager
 async def confining(
-    program: Confined, files: Files, destinations: Destinations, fs: AsyncClient, run: Run
+    program: Confined,
+    files: Files,
+    destinations: Destinations,
+    options: argparse.Namespace,
+    fs: AsyncClient,
+    run: Run,
 ) -> AsyncIterator[None]:
     """Give a program the conversations of its copy, and serve its sandbox during the block."""
     from nokv_fuse.sandbox.conversations import place_of
 
+    if options.path:
+        hint = f"show it to an editor: {run_view.command_for(run.name, options)}"
+        output.note(f"only the command sees the sandboxed copy in {options.path}", hint)
     if files.kept:
         files.prepare_home(await place_of(fs, run, files.kept))
     async with program.confining(files, destinations):

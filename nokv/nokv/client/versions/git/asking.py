@@ -9,9 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv import mounts
-from nokv.client import reserved
 from nokv.client.cluster.core import Core
+from nokv.client.reserved import checkout_at
 
 SYSTEM_PATH: Final = "/usr/local/bin:/usr/bin:/bin"
 """PATH may lead to files that a confined command wrote."""
@@ -33,8 +32,8 @@ def ask_git(top: Path | None, *, with_repository: bool = True) -> Settings | Non
         return None
     place = ["-C", str(top), "--git-dir=.git"] if top else [f"--git-dir={os.devnull}"]
     variables = dict(os.environ)
-    for name in "GIT_CONFIG", "GIT_COMMON_DIR":  # they would replace the files that git reads
-        variables.pop(name, None)
+    for other in "GIT_CONFIG", "GIT_COMMON_DIR":  # they would replace the files that git reads
+        variables.pop(other, None)
     try:
         done = subprocess.run(
             [git, *place, "config", "--null", "--show-scope", "--list"],
@@ -70,18 +69,20 @@ def local_tree(core: Core, path: str) -> Path | None:
     Git needs that place for `includeIf`. The mount of the present directory is preferred.
     """
     with suppress(OSError):  # not Linux, or the present directory was removed
-        checkout = reserved.checkout_at(path)
+        checkout = checkout_at(path)
         places = [Path(checkout)] if checkout else _mounted(core, Path(path))
         return next((one for one in places if (one / ".git").exists()), None)
     return None
 
 
 def _mounted(core: Core, path: Path) -> list[Path]:
+    from nokv.mounts import FILESYSTEM, mount_table
+
     ours, here = {node.address for node in core.router.nodes}, Path.cwd()
     places: list[Path] = []
-    for directory, mount in mounts.mount_table().items():
+    for directory, mount in mount_table().items():
         addresses, _, subdir = mount.source.removeprefix("nokv:").partition("/")
-        is_ours = mount.filesystem == mounts.FILESYSTEM and ours & set(addresses.split(","))
+        is_ours = mount.filesystem == FILESYSTEM and ours & set(addresses.split(","))
         if is_ours and path.is_relative_to(f"/{subdir}"):
             place = directory / path.relative_to(f"/{subdir}")
             places.insert(0 if here.is_relative_to(directory) else len(places), place)
