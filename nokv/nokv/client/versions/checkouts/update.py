@@ -134,7 +134,7 @@ class Update:
             if stat.S_ISDIR(new[MODE]):
                 kept[path] = SetAttr(at, new[MODE] & 0o777 | OWNER_ALL)
                 continue
-            with self._reading(path), _open_plain(self._local + path) as file:
+            with self._reading(path), _open_plain(self._scanner.source(path)) as file:
                 if stamp_of(now := os.fstat(file.fileno())) != new:
                     continue
                 if _digest_of(file) == old.digest and self._steady_stamp(path) == new:
