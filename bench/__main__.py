@@ -122,6 +122,7 @@ GROUPS: Final = {
     "views": Group(features.views),
     "runs": Group(features.runs),
     "checkouts": Group(features.checkout_starts, repeats=7),
+    "worktrees": Group(features.beside_worktrees, repeats=5),
     "merges": Group(features.merged, repeats=7),
     "coding-agents": Group(features.coding, repeats=7),
     "diff": Group(features.diffs),

@@ -24,6 +24,7 @@ from bench.versions import (
     private_copies,
     views_in_apply,
     views_on_nodes,
+    worktrees,
 )
 from nokv.objects.stores.local import LocalStore
 
@@ -126,20 +127,28 @@ async def views(bench: Bench) -> None:
 
 
 async def runs(bench: Bench) -> None:
-    """Private copies of trees of two sizes, beside `git worktree`."""
+    """Private copies of trees of two sizes."""
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3)
         async with nokv.connect(cluster.addresses) as fs:
-            found = await private_copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
+            found = await private_copies.rows(fs, cluster.addresses, bench.repeats)
     bench.show("runs", private_copies.TITLE, found)
 
 
 async def checkout_starts(bench: Bench) -> None:
-    """Starts of `nokv run` in a local checkout, beside `cp -a`."""
+    """Starts of `nokv run` in a local checkout, beside `cp -a` and `git worktree add`."""
     with ExitStack() as stack:
         addresses, folder = bench.cluster(stack, 3).addresses, bench.scratch(stack)
         found = checkouts.rows(addresses, folder, bench.repeats)
     bench.show("checkouts", checkouts.TITLE, found)
+
+
+async def beside_worktrees(bench: Bench) -> None:
+    """An agent's commands in a private copy, beside a git worktree."""
+    with ExitStack() as stack:
+        addresses, folder = bench.cluster(stack, 3).addresses, bench.scratch(stack)
+        found = worktrees.rows(addresses, folder, bench.repeats)
+    bench.show("worktrees", worktrees.TITLE, found)
 
 
 async def merged(bench: Bench) -> None:

@@ -1,4 +1,7 @@
-"""Starts of `nokv run` in a local checkout, beside `cp -a`. `python -m bench checkouts` runs it."""
+"""Starts of `nokv run` in a local checkout, beside `cp -a` and `git worktree add`.
+
+`python -m bench checkouts` runs it.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,8 @@ def rows(addresses: str, folder: Path, repeats: int) -> list[Row]:
     first = Row(f"first start, {FILES:,} files", "ms", SYNC, 3, [_start_ms(addresses, top)])
     further, copied = Row("further start", "ms", SYNC, 3), Row("cp -a", "ms", "no", 0)
     ratio = Row("further start, of cp -a", "%", SYNC, 3, goal="50")
+    branch = Row("further start with --branch", "ms", SYNC, 3)
+    worktree = Row(f"git worktree add, with the {TRACKED:,} tracked files", "ms", "no", 0)
     for number in range(repeats):
         (top / "notes").write_text(str(number))
         further.values.append(_start_ms(addresses, top))
@@ -46,11 +51,15 @@ def rows(addresses: str, folder: Path, repeats: int) -> list[Row]:
         subprocess.run(["cp", "-a", top, folder / str(number)], check=True)
         copied.values.append((time.perf_counter() - begun) * 1000)
         ratio.values.append(100 * further.values[-1] / copied.values[-1])
-    return [first, further, copied, ratio]
+        branch.values.append(_start_ms(addresses, top, "--branch", f"branch-{number}"))
+        begun = time.perf_counter()
+        git(top, "worktree", "add", f"../worktree-{number}")
+        worktree.values.append((time.perf_counter() - begun) * 1000)
+    return [first, further, copied, ratio, branch, worktree]
 
 
-def _start_ms(addresses: str, top: Path) -> float:
-    command = [sys.executable, "-m", "nokv", "run", "--upload", "--", "date", "+%s%N"]
+def _start_ms(addresses: str, top: Path, *options: str) -> float:
+    command = [sys.executable, "-m", "nokv", "run", "--upload", *options, "--", "date", "+%s%N"]
     environment = os.environ | {"NOKV_CLUSTER": addresses}
     os.sync()  # or the nodes would wait for the data of cp
     begun_ns = time.time_ns()

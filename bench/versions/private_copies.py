@@ -1,4 +1,4 @@
-"""Private copies beside `git worktree`, and what `nokv run` costs.
+"""Private copies of the SDK, and what `nokv run` costs.
 
 `python -m bench runs` runs it.
 """
@@ -27,12 +27,11 @@ WORKTREE_FILES: Final = 10_000
 """git copies each file, so a million of them would take minutes."""
 
 
-async def rows(fs: AsyncClient, addresses: str, directory: Path, repeats: int) -> list[Row]:
+async def rows(fs: AsyncClient, addresses: str, repeats: int) -> list[Row]:
     """Return how long copies take to start, accept and discard, and the processor time of a run."""
     found: list[Row] = []
     for files in (WORKTREE_FILES, 1_000_000):
         found += await _copies(fs, files, repeats)
-    found.append(await asyncio.to_thread(_worktree, directory, repeats))
     found.append(await asyncio.to_thread(_processor, addresses, repeats))
     return found
 
@@ -80,17 +79,6 @@ def make_repository(repo: Path) -> Path:
     git(repo, "add", ".")
     git(repo, "commit", "-m", "all")
     return repo
-
-
-def _worktree(directory: Path, repeats: int) -> Row:
-    row = Row(f"git worktree add, {WORKTREE_FILES:,} files", "ms", "no", 0)
-    with tempfile.TemporaryDirectory(dir=directory) as folder:
-        repo = make_repository(Path(folder, "repo"))
-        for number in range(repeats):
-            begun = time.perf_counter()
-            git(repo, "worktree", "add", f"{folder}/{number}")
-            row.values.append((time.perf_counter() - begun) * 1000)
-    return row
 
 
 def _processor(addresses: str, repeats: int) -> Row:
