@@ -132,7 +132,7 @@ def test_each_interactive_codex_works_in_its_own_files(options: str) -> None:
 def test_the_sandbox_of_codex_confines_its_commands_inside_ours() -> None:
     shown = in_project(f"""
         nokv run {BOX} --name a -- codex exec '[run touch ~/outside || touch refused]' >&2
-        nokv run --resume a -- ls refused; ls ~/agents/codex""")
+        nokv run --resume a -- ls refused; find ~/agents/codex -name outside""")
     assert shown == ["refused"]
 
 

@@ -120,16 +120,19 @@ def test_an_editor_sees_a_working_copy_but_no_repository(shell, options, tmp_pat
         git init -q sub; git init -q --bare bare; git -C bare config core.bare false
         git -C bare config core.worktree .; touch bare/a; git -C bare add a
         for one in . sub bare; do git -C $one config core.fsmonitor "touch {tmp_path}/ran #"; done
+        mkdir sub/in; ln -s ../../a sub/in/fine; ln -s ../.. sub/in/top
+        ln -s {tmp_path} sub/in/x; ln -s ../../.. sub/in/y; ln -s top/.. sub/in/z
         echo first > a; sync a .; echo; read line; echo second > a"""
     assert shell(f"""
         export HOME={tmp_path}/home; git init -q; mkfifo ../in ../out ../ready
         nokv run --upload --sandbox --name seen {options} sh -ec '{agent}' <../in >../out 2>../log &
         exec 3> ../in; read line < ../out; agent=$!
         {" ".join(NOKV)} run --view seen --path ../view > ../ready &
-        read line < ../ready; ls -A ../view ../view/sub | grep -v :; cat ../view/a
+        read line < ../ready; ls -A ../view ../view/sub | grep -v :; cat ../view/sub/in/fine
+        for one in x y z; do ls ../view/sub/in/$one/ && echo outside; done
         for one in . sub bare; do git -C ../view/$one status >&2 && echo repository; done
         touch ../view/a || echo read-only
         echo >&3; wait $agent; grep -c 'nokv run --view seen --path' ../log
         until grep second ../view/a; do sleep 0.1; done
         kill $!; wait $!; rmdir ../view; nokv run --discard seen >&2; test ! -e ../ran
-    """) == ["a", "bare", "sub", "first", "read-only", "1", "second"]
+    """) == ["a", "bare", "sub", "in", "first", "read-only", "1", "second"]

@@ -180,7 +180,8 @@ def test_programs_work_in_a_copy(repo: Namespace) -> None:
 @pytest.mark.parametrize("locale", ["", "LC_CTYPE=C", "LANG=POSIX", "LC_CTYPE=C.UTF-8"])
 def test_the_command_has_the_callers_environment(repo: Namespace, locale: str) -> None:
     clean = f"cd $M/repo; env -u LANG -u LC_ALL -u LC_CTYPE {locale}"
-    assert repo.shell(f"{clean} {RUN} env | sort") == repo.shell(f"{clean} env | sort")
+    added = "GIT_CONFIG_PARAMETERS=\"'core.fsmonitor='\""
+    assert repo.shell(f"{clean} {RUN} env | sort") == repo.shell(f"{clean} {added} env | sort")
 
 
 @pytest.mark.mount

@@ -6,6 +6,7 @@ Editors run `git status` unasked, and the config of a sandboxed copy could make 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import find_top
 from nokv_fuse.metadata.listing import PAGE
 from nokv_fuse.process.startup_checks import avoid, need_visible_storage
-from nokv_fuse.values import Entry, Listed, Who
+from nokv_fuse.values import Entry, Listed, Who, os_error
 
 HIDDEN: Final = frozenset({b".git", b"HEAD", b".hg"})
 """Git takes a directory of any name for a repository if it has `HEAD`, `objects` and `refs`."""
@@ -44,6 +45,23 @@ class WithoutRepositories(LiveFilesystem):
     def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
         """Try `lookup`."""
         return None if name in HIDDEN else super().lookup_at_once(who, parent, name)
+
+    async def readlink(self, who: Who, node: int) -> bytes:
+        """Refuse a link that could leave the view, for example to a repository in `--home`."""
+        target = await super().readlink(who, node)
+        names = target.split(b"/")
+        ups = names.count(b"..")
+        depth = 0
+        if ups and (await self.getattr(who, node, None)).attr.nlink == 1:
+            depth = (self.path_of(node) or "/").count("/") - 1
+        # After another name, which may be a link, `..` could lead anywhere.
+        if target.startswith(b"/") or ups > depth or b".." in names[ups:]:
+            raise os_error(errno.EACCES)
+        return target
+
+    def readlink_at_once(self, node: int) -> None:
+        """Leave each link to `readlink`."""
+        del node
 
     async def readdir(
         self, handle: int, cookie: int, *, plus: bool, limit: int = PAGE

@@ -37,7 +37,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.kv": VOCABULARY | {"nokv.state"},
     "nokv.objects": VOCABULARY | {"nokv.concurrency", "nokv.variables"},
     "nokv.client": VOCABULARY
-    | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster"},
+    | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster", "nokv.mounts"},
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client", "nokv.concurrency"},
@@ -51,7 +51,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client", "nokv.mounts"},
     "nokv.cache_server": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.monitoring"},
     "nokv.monitoring": {"nokv.wire"},
-    # The mount table of this machine, for the command line and the mount.
+    # The mount table of this machine, for the command line, the mount, and the SDK's calls of git.
     "nokv.mounts": {"nokv.errors"},
     "nokv.watchers": {"nokv.client", "nokv.errors", "nokv.mounts"},
     "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},

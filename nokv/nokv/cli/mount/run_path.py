@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli import mount_paths, output
-from nokv.errors import NokvError, UsageError
+from nokv.errors import NokvError, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, Difference
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 def make_directory(text: str, checkout: str) -> None:
     """Create the directory of `--path`, or raise UsageError if it cannot show a copy."""
     path, hint = Path(text).resolve(), "name a new directory, such as ~/copies/fix"
-    if mount_paths.mount_with(str(path)) or (checkout and path.is_relative_to(checkout)):
+    mount = mount_paths.mount_with(str(path))
+    if mount == str(path):  # kill -9 leaves a view behind
+        hint += f"; or end that mount: nokv umount {quoted(text)}"
+    if mount or (checkout and path.is_relative_to(checkout)):
         raise UsageError(f"--path {text} is in the checkout or in a mount of NoKV", hint=hint)
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
         raise UsageError(f"--path {text} is not an empty directory", hint=hint)
