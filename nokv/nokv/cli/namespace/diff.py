@@ -149,7 +149,7 @@ def _below(top: str, change: Difference) -> Difference:
     return change._replace(path=f"{top}/{change.path}".strip("/"), old_path=old)
 
 
-async def print_patch_of_run(fs: AsyncClient, run: Run, state: int | None) -> None:
+async def print_patch_of_run(fs: AsyncClient, run: Run, state: int | None = None) -> None:
     """Print the changes in a copy, or those since a state, as a patch with the sources first."""
     from nokv.client.inner import Tree, by_folder, in_review_order, merge_warnings, state_name
 

@@ -10,10 +10,10 @@ from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.versions.snapshots import (
+    COMPARE_S,
     LEASE_S,
     Snapshots,
-    differs,
-    send_snapshot,
+    has_changed,
     snapshots_named,
     temporary_snapshot,
 )
@@ -28,9 +28,6 @@ from nokv.types.values import At
 from nokv.types.views import SnapshotReply
 from nokv.wire.codec import expect
 
-COMPARE_S: Final = 600.0
-"""Lease of the snapshot with which a copy is compared."""
-
 DISCARDED_MAX: Final = 100
 """Copies of the last week that a user keeps in the trash. Each one takes up a snapshot."""
 
@@ -44,11 +41,8 @@ async def has_unmerged_work(
     held = (one.name for one in bases if one.view == view and one.left_s is None)
     since, now = next(held, start), f"ending-{os.urandom(8).hex()}"
     with suppress(NotFound, PermissionDenied, ResultTooLarge):
-        await send_snapshot(core, options, temporary_snapshot(there, now, path, COMPARE_S))
-        try:
-            return await differs(home, options, since, now)
-        finally:
-            await Snapshots(core, options).delete(now)
+        present = temporary_snapshot(there, now, path, COMPARE_S)
+        return await has_changed(home, options, since, present)
     return True
 
 

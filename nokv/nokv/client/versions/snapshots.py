@@ -71,6 +71,9 @@ from nokv.wire.codec import expect
 LEASE_S: Final = 7 * 86_400.0
 """Default lease of a snapshot, and of the automatic snapshot of a rollback."""
 
+COMPARE_S: Final = 600.0
+"""Lease of a snapshot that only serves a comparison with the present."""
+
 
 def lease_ns(ttl_s: float | None, *, hold: bool) -> int:
     """Return a snapshot's lease in the form that commands carry.
@@ -350,3 +353,12 @@ async def differs(core: Core, options: Options, since: str, until: str) -> bool:
     while reply.more:
         reply = await query(core, options, Compare(since, until, reply.after), Compared)
     return reply.changed
+
+
+async def has_changed(home: Core, options: Options, since: str, now: SnapshotCreate) -> bool:
+    """Return whether a directory differs from a snapshot. `now` lasts only for this comparison."""
+    await send_snapshot(home, options, now)
+    try:
+        return await differs(home, options, since, now.name)
+    finally:
+        await home.propose(SnapshotDelete(now.name), (), options.deadline_s, options.caller)

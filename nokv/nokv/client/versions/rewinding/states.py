@@ -18,7 +18,8 @@ from nokv.client.versions.moments import list_moments
 from nokv.client.versions.rewinding import records, thinning
 from nokv.client.versions.rewinding.records import Cause, State
 from nokv.client.versions.snapshots import (
-    differs,
+    COMPARE_S,
+    has_changed,
     send_snapshot,
     snapshots_named,
     temporary_snapshot,
@@ -33,7 +34,6 @@ from nokv.types.views import (
     HELD,
     ListSnapshots,
     SnapshotCreate,
-    SnapshotDelete,
     SnapshotReply,
     SnapshotsReply,
 )
@@ -43,9 +43,6 @@ QUIET_S: Final = 2.0
 
 BETWEEN_COMMANDS_S: Final = 60
 """The pause between two commands counts as at least so long, because it ends a turn."""
-
-COMPARE_S: Final = 600.0
-"""Lease of the snapshot with which the present is compared."""
 
 TRIES: Final = 16
 """Numbers to try while other commands keep states of the same copy."""
@@ -156,15 +153,10 @@ class CopyStates(Part):
 
     async def _differs(self, home: Core, state: State) -> bool:
         now = f"{self._start_name}-{os.urandom(4).hex()}-new"
-        pin = temporary_snapshot(self._root, now, self.copy, COMPARE_S)
-        await send_snapshot(self._core, self._options, pin)
-        try:
-            return await differs(home, self._options, state.snapshot.name, now)
-        except NotFound:  # another command has just ended the state
-            return True
-        finally:
-            options = self._options
-            await home.propose(SnapshotDelete(now), (), options.deadline_s, options.caller)
+        present = temporary_snapshot(self._root, now, self.copy, COMPARE_S)
+        with suppress(NotFound):  # another command has just ended the state
+            return await has_changed(home, self._options, state.snapshot.name, present)
+        return True
 
     async def _create(self, start: SnapshotReply, states: list[State], cause: Cause) -> State:
         if states:
