@@ -290,10 +290,11 @@ $(VENV)/agents/.installed: requirements/agents/package.json requirements/agents/
 	@sh deploy/system-packages.sh agents >/dev/null
 	@echo "== installing $< in $(@D)"
 	@mkdir -p $(@D) && cp $^ $(@D)
-	@cd $(@D) && npm ci $(NPM_OPTIONS) && HOME="$$PWD/home" unshare --net npm rebuild --loglevel error
+	@cd $(@D) && npm ci $(NPM_OPTIONS) && \
+		HOME="$$PWD/home" unshare --net npm rebuild --loglevel error opencode-ai pnpm
 	@touch $@
 
-## make test-agents  Codex, aider and OpenCode in private copies, with a scripted model; as root
+## make test-agents  Codex, aider, Gemini CLI and OpenCode in private copies, with a scripted model; as root
 .PHONY: test-agents
 test-agents: $(VENV)/agents/.installed $(VENV)/agents/aider/.installed
 	@$(BIN)/python -m pytest --target test-agents --timeout 900 --durations 5 tests/agents $(ARGS)

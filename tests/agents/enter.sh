@@ -1,5 +1,5 @@
 #!/bin/sh
-# Run a command as an ordinary user who has Codex, aider, OpenCode and the guide's grants:
+# Run a command as an ordinary user who has four coding agents, pnpm, uv and the manual's grants:
 #
 #   sudo sh tests/agents/enter.sh bash
 #
@@ -32,19 +32,22 @@ machine)
 esac
 
 cd
-export PATH="$HOME/.local/bin:$PATH" OPENAI_API_KEY=scripted
+export PATH="$HOME/.local/bin:$PATH" OPENAI_API_KEY=scripted GEMINI_API_KEY=scripted
 mkdir -p .local/bin .local/lib .local/share/uv/tools .config/nokv
 ln -s "$agents/node_modules" .local/lib
 ln -s "$agents/aider" .local/share/uv/tools/aider-chat
-ln -s ../lib/node_modules/.bin/codex ../lib/node_modules/.bin/opencode \
-    ../share/uv/tools/aider-chat/bin/aider "$top/.venv/bin/nokv" .local/bin
-sed -n '/^\[codex\]$/,/^```$/{/^```$/q;p}' "$top/docs/guides/sandbox.md" >.config/nokv/grants.toml
+for program in codex gemini opencode pnpm; do ln -s ../lib/node_modules/.bin/$program .local/bin; done
+ln -s ../share/uv/tools/aider-chat/bin/aider "$top/.venv/bin/nokv" "$top/.venv/bin/uv" .local/bin
+sed -n '/^\[codex\]$/,/^```$/{/^```$/q;p}' "$top/docs/guides/sandbox.md" |
+    sed 's|^read = \[|&"~/.local/bin/pnpm", "~/.local/lib/node_modules", "~/.local/bin/uv", |' \
+        >.config/nokv/grants.toml
+echo "PATH=$PATH" >.profile # Codex runs its commands in a login shell
 git config --global user.name Alice
 git config --global user.email alice@example.org
 
 model=http://localhost:8000/v1
-for home in . agents/codex agents/aider agents/opencode; do
-    mkdir -p $home/.codex $home/.config/opencode
+for home in . agents/codex agents/aider agents/gemini agents/opencode; do
+    mkdir -p $home/.codex $home/.gemini $home/.config/opencode
     cat >$home/.codex/config.toml <<END
 model = "scripted"
 model_provider = "scripted"
@@ -53,6 +56,12 @@ $(printf 'projects."%s".trust_level = "trusted"\n' ~/project ~/one ~/two)
 END
     cat >$home/.aider.conf.yml <<END
 { model: openai/gpt-4o, openai-api-base: "$model", show-release-notes: false, analytics-disable: true }
+END
+    echo "GOOGLE_GEMINI_BASE_URL=${model%/v1}" >$home/.gemini/.env
+    cat >$home/.gemini/settings.json <<END
+{ "model": { "name": "gemini-2.5-pro" }, "privacy": { "usageStatisticsEnabled": false },
+  "general": { "enableAutoUpdate": false },
+  "security": { "auth": { "selectedType": "gemini-api-key" }, "folderTrust": { "enabled": false } } }
 END
     cat >$home/.config/opencode/opencode.json <<END
 { "model": "scripted/scripted", "provider": { "scripted": {

@@ -1,6 +1,7 @@
-"""A scripted model on localhost:8000, with OpenAI's Responses and Chat Completions.
+"""A scripted model on localhost:8000, with the APIs of OpenAI and Gemini.
 
-For a prompt with `[run COMMAND]`, it calls the agent's shell, and then repeats the output.
+For a prompt with `[run COMMAND]`, it calls the agent's shell, and then repeats the output. In the
+command, `TOPICS` stands for the words that the conversation has named by `[topic WORD]`.
 For `[say TEXT]`, it answers with that text. The program returns when the server listens.
 """
 
@@ -15,8 +16,8 @@ from typing import Any
 
 Json = dict[str, Any]
 
-SHELLS = {"exec_command": "cmd", "bash": "command"}
-"""The tools of Codex and OpenCode that run a command, and their parameter."""
+SHELLS = {"exec_command": "cmd", "bash": "command", "run_shell_command": "command"}
+"""The tools of Codex, OpenCode and Gemini CLI that run a command, and their parameter."""
 
 
 def decide(messages: list[Json], tools: list[Json]) -> str | Json:
@@ -30,8 +31,10 @@ def decide(messages: list[Json], tools: list[Json]) -> str | Json:
     if found := re.search(r"(?s)\[say (.*)\]", text):
         return found[1]
     if found := re.search(r"(?s)\[run (.*)\]", text):
+        topics = dict.fromkeys(re.findall(r"\[topic (\w+)\]", json.dumps(messages)))
+        command = found[1].replace("TOPICS", "-".join(topics))
         for name in SHELLS.keys() & {tool.get("function", tool).get("name") for tool in tools}:
-            return {"name": name, "arguments": json.dumps({SHELLS[name]: found[1]})}
+            return {"name": name, "arguments": json.dumps({SHELLS[name]: command})}
     return "Done"
 
 
@@ -61,15 +64,34 @@ def complete(request: Json, number: str) -> list[Json]:
     return [{"id": number, "model": request["model"], "choices": [{"index": 0, **choice}]}]
 
 
+def generate(request: Json, number: str) -> list[Json]:
+    messages = []
+    for content in request["contents"]:
+        for part in content["parts"]:
+            if result := part.get("functionResponse"):
+                messages.append({"role": "tool", "output": json.dumps(result["response"])})
+            else:
+                messages.append({"role": content.get("role"), "content": part.get("text")})
+    tools = [one for tool in request.get("tools", []) for one in tool["functionDeclarations"]]
+    answer = decide(messages, tools)
+    part: Json = {"text": answer}
+    if not isinstance(answer, str):
+        part = {"functionCall": {"name": answer["name"], "args": json.loads(answer["arguments"])}}
+    candidate = {"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"}
+    return [{"responseId": number, "candidates": [candidate]}]
+
+
 class Model(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if self.headers["Authorization"] != f"Bearer {os.environ['OPENAI_API_KEY']}":
+        key = self.headers["x-goog-api-key"] or self.headers["Authorization"] or ""
+        if key.removeprefix("Bearer ") != os.environ["OPENAI_API_KEY"]:
             self.send_error(401)
             return
-        events = (respond if "input" in request else complete)(request, uuid.uuid4().hex)
+        answer = generate if "contents" in request else respond if "input" in request else complete
+        events = answer(request, uuid.uuid4().hex)
         kind, body = "application/json", json.dumps(events[0])
-        if request.get("stream"):
+        if request.get("stream") or self.path.endswith("alt=sse"):
             kind, body = "text/event-stream", "".join(f"data: {json.dumps(e)}\n\n" for e in events)
         self.send_response(200)
         self.send_header("Content-Type", kind)

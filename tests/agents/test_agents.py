@@ -1,21 +1,14 @@
-"""Codex, aider and OpenCode in copies of a local checkout. Only `enter.sh` may start them."""
+"""Codex, aider, Gemini CLI and OpenCode in copies of a local checkout."""
 
 from __future__ import annotations
 
 import shlex
-import subprocess
-from pathlib import Path
 
 import pytest
+from tests.agents.scripts import BOX, MARKS, as_user
 from tests.posix.test_run_servers import MCP_CLIENT
 
-ENTER = Path(__file__).with_name("enter.sh")
-INSTALLED = ENTER.parents[2] / ".venv/agents/.installed"
-
-pytestmark = [
-    pytest.mark.agents,
-    pytest.mark.skipif(not INSTALLED.exists(), reason="`make test-agents` installs the agents"),
-]
+pytestmark = MARKS
 
 PROJECT = r"""
 install_project() {
@@ -26,7 +19,7 @@ install_project() {
 }
 nokv up --require-token --nodes 1 >&2
 git init -q -b main project; cd project; mkdir src
-printf '%s = "old"\n\n\n' codex aider opencode > src/names.py
+printf '%s = "old"\n\n\n' codex aider gemini opencode > src/names.py
 cat > src/test_names.py <<END
 import pathlib, unittest, names
 
@@ -40,7 +33,6 @@ echo OWNER=alice > .env; install_project; git add .; git commit -qm Begin
 """
 """The `.venv` has absolute paths, as after `pip install -e`. A passed test leaves a file."""
 
-BOX = "--sandbox --allow localhost:8000"
 CHECK = ".venv/bin/check && echo OWNER=agent > .env"
 EDIT = """src/names.py
 ```
@@ -62,6 +54,11 @@ AGENTS = {
         "-m",
         f"[say {EDIT}]",
     ],
+    "gemini": [
+        "--yolo",
+        "-p",
+        f"[run sed -i /^gemini/s/old/new/ src/names.py && {CHECK} && git commit -am New]",
+    ],
     "opencode": [
         "run",
         f"[run sed -i /^opencode/s/old/new/ src/names.py && {CHECK} && git commit -am New]",
@@ -71,8 +68,7 @@ AGENTS = {
 
 def in_project(script: str) -> list[str]:
     """Run a script in a new checkout, and return the lines of its output."""
-    command = ["sh", ENTER, "timeout", "600", "bash", "-ec", PROJECT + script]
-    return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True).splitlines()
+    return as_user(PROJECT + script)
 
 
 def all_at_once(line: str) -> str:
@@ -102,10 +98,14 @@ def from_worktrees() -> list[str]:
 
 
 @pytest.mark.parametrize("options", [BOX, ""], ids=["sandbox", "plain"])
-def test_three_agents_give_the_tree_of_git_worktrees(from_worktrees, options: str) -> None:
+def test_four_agents_give_the_tree_of_git_worktrees(from_worktrees, options: str) -> None:
     merge = "nokv run --fetch $name; git merge --no-edit nokv/$name/work"
     found = merged(f'nokv run {options} --name $1 -- "$@"', merge)
-    assert found[:3] == ["OWNER=alice", "3", "tested-aider tested-codex tested-opencode"]
+    assert found[:3] == [
+        "OWNER=alice",
+        "4",
+        "tested-aider tested-codex tested-gemini tested-opencode",
+    ]
     assert found == from_worktrees
 
 
