@@ -45,6 +45,8 @@ echo "PATH=$PATH" >.profile # Codex runs its commands in a login shell
 git config --global user.name Alice
 git config --global user.email alice@example.org
 
+export GOOGLE_GEMINI_BASE_URL=http://localhost:8000
+sed -i 's/"GEMINI_API_KEY"/&, "GOOGLE_GEMINI_BASE_URL"/' .config/nokv/grants.toml
 model=http://localhost:8000/v1
 for home in . agents/codex agents/aider agents/gemini agents/opencode; do
     mkdir -p $home/.codex $home/.gemini $home/.config/opencode
@@ -57,7 +59,6 @@ END
     cat >$home/.aider.conf.yml <<END
 { model: openai/gpt-4o, openai-api-base: "$model", show-release-notes: false, analytics-disable: true }
 END
-    echo "GOOGLE_GEMINI_BASE_URL=${model%/v1}" >$home/.gemini/.env
     cat >$home/.gemini/settings.json <<END
 { "model": { "name": "gemini-2.5-pro" }, "privacy": { "usageStatisticsEnabled": false },
   "general": { "enableAutoUpdate": false },
