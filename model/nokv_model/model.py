@@ -215,6 +215,13 @@ class Model:
         It may do that whenever a command writes their records, even without a visible change."""
         self.choices = Choices()
 
+    def copy(self) -> Model:
+        """Return a model on which commands can be tried, without the implementation's choices."""
+        other = Model()
+        other.state, other.results = self.state.copy(), Results(dict(self.results.kept))
+        other.version, other.wall_ns, other.cluster_ns = self.version, self.wall_ns, self.cluster_ns
+        return other
+
     def apply(self, wall_ns: int, cluster_ns: int, commands: list[c.Command]) -> list[Result]:
         """Apply one entry; return the result of each command, in order."""
         assert wall_ns >= self.wall_ns, "wall time fell"

@@ -6,8 +6,6 @@ until it releases the clone's origin.
 
 from __future__ import annotations
 
-from copy import deepcopy
-
 from msgspec.structs import replace
 
 from nokv.errors import VersionNotPinned
@@ -29,9 +27,7 @@ def without_open_copies(
     ops = (op for one in commands for op in getattr(one.op, "ops", (one.op,)))
     if not any(getattr(op, "at_version", 0) for op in ops):
         return commands
-    trial = Model()
-    trial.state, trial.version = model.state.copy(), model.version
-    trial.results = deepcopy(model.results)
+    trial = model.copy()
     results = trial.apply(wall_ns, cluster_ns, commands)
     origins = {version for view in trial.state.views.values() for _, version in view.origins}
 

@@ -77,8 +77,8 @@ def internal(op: c.Op) -> c.Command:
 
 def tried(model: Model, session: int, op: c.Op, caller: Caller = ROOT) -> Model | None:
     """Return a copy of the model after a command, or None if the command fails."""
-    trial = Model()
-    trial.state, trial.version = model.state.copy(), model.version
+    trial = model.copy()
+    trial.results.kept.clear()  # so that the command is not taken for a retry
     known = trial.state.sessions.get(session)
     command = c.Command(c.COMMAND_FORMAT, session, known.acked + 1 if known else 1, 0, caller, op)
     [result] = trial.apply(model.wall_ns, model.cluster_ns, [command])

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import stat
 from collections.abc import Callable
-from copy import copy
 from typing import Any, Final, NamedTuple
 
 from nokv.errors import BY_CODE, AlreadyExists, CrossesView, NokvError, NotFound
@@ -102,8 +101,8 @@ class Oracle:
 
     def tried(self, argument: Argument) -> tuple[str, Model]:
         """Return the answer to a change, and a copy of the model after it."""
-        trial = copy(self._model)
-        trial.state, trial.results = trial.state.copy(), Results()
+        trial = self._model.copy()
+        trial.results = Results()
         trial.state.sessions[SESSION] = Session(SESSION, b"", 0, 0, 0)
 
         def run(op: c.Op) -> Any:
