@@ -201,6 +201,7 @@ class Txn:
         self._branched = False
         """Whether there are any, including those of the running command."""
         self.shown: dict[tuple[Family, bytes], bytes | None] = {}
+        """The records that views inherit (`branches.py`). Operations use `forget_inherited`."""
         self.trail: object = None
         """The `Trail` that path lookups of the running operation may use."""
         self.walks: dict[object, object] = {}
@@ -275,8 +276,7 @@ class Txn:
             self._with_moments.clear()
             self._own_views.clear()
             # The numbers of its views will be used again.
-            self.shown.clear()
-            self._replanted = True
+            self._changes_inherited = self._replanted = True
             self._branched = bool(self._branches)
         if self._changes_inherited:
             self.shown.clear()
@@ -720,7 +720,7 @@ class Txn:
         """Delete a view's record."""
         self.delete_row(Family.VIEW, keys.pack(number))
         self._own_views[number] = None
-        self.shown.clear()  # Snapshots may still name its inodes, and it inherits nothing now.
+        self.forget_inherited()  # Snapshots may still name its inodes, and it inherits nothing.
 
     def enter(self, number: int) -> None:
         """Do nothing, because the current state needs no pin."""

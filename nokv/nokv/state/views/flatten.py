@@ -83,7 +83,7 @@ def check_flatten(op: Flatten) -> None:
 def flatten(ctx: Context, op: Flatten) -> Reaped:
     """Process about `limit` records of a view's flattening, and begin it if necessary."""
     view = ctx.txn.view(op.view) if 0 < op.view < 2**64 else None
-    ctx.txn.shown.clear()  # other views may inherit from this one
+    ctx.txn.forget_inherited()  # other views may inherit from this one
     if view is None or view.dead:
         return _give_up(ctx, op.view, op.limit)
     state = load(ctx.txn, op.view)
@@ -93,7 +93,7 @@ def flatten(ctx: Context, op: Flatten) -> Reaped:
         state = _begin(ctx, op.view, view)
     step = _Step(ctx, op.view, state, op.limit)
     more = step.run()
-    ctx.txn.shown.clear()
+    ctx.txn.forget_inherited()
     return Reaped(min(op.limit, step.count), more)
 
 
@@ -115,7 +115,7 @@ def moved(ctx: Context, view: int, ino: int) -> None:
 def end_origin(ctx: Context, number: int, view: View) -> View:
     """Return the view without its origin, after everything was copied, and release the origin."""
     release_origin(ctx, number, view)
-    ctx.txn.shown.clear()
+    ctx.txn.forget_inherited()
     return replace(view, origin=None, origin_version=0, whiteouts=True)
 
 
