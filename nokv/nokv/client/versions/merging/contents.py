@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from nokv.client.files.damage import KnownDamage
-from nokv.client.files.read import fetch_map, read_at
-from nokv.client.files.same_bytes import same_by_attributes
+from nokv.client.files.read import read_at
+from nokv.client.files.same_bytes import StoredFile, have_same_chunks, same_by_attributes
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.states import Item
 from nokv.errors import (
@@ -24,7 +24,6 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.formats import SAFE_MERGE_FORMAT
-from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.merges import CompareFiles, FilesCompared
 from nokv.types.reads import BytesReply, GetXattr
 
@@ -33,9 +32,6 @@ TEXT_BYTES_MAX: Final = 16 * 1024 * 1024
 
 TEXTS_BYTES_MAX: Final = 1024 * 1024 * 1024
 """All files that one merge makes by lines. They are kept in memory."""
-
-MAP_BYTES: Final = 256 * CHUNK_BYTES
-"""The part of a file whose map is compared at a time."""
 
 
 class Contents:
@@ -75,18 +71,12 @@ class Contents:
         return self._loader.fact(key, lambda: self._have_same_bytes(one, other))
 
     async def _have_same_bytes(self, one: Item, other: Item) -> bool:
-        """Compare files of one size. A merge shares objects, so equal chunks need no reading."""
-        size = one.node.size
+        left, right = (
+            StoredFile(self._loader.core, self._loader.options(item.version), item.at)
+            for item in (one, other)
+        )
         try:
-            for first in range(0, size, MAP_BYTES):
-                left, right = await self._chunks(one, first), await self._chunks(other, first)
-                for index in sorted(left.keys() | right.keys()):
-                    start = index * CHUNK_BYTES
-                    is_shared = left.get(index) == right.get(index)
-                    end = start if is_shared else min(size, start + CHUNK_BYTES)
-                    for at in range(start, end, BLOCK_BYTES):
-                        if await self._read(one, at) != await self._read(other, at):
-                            return False
+            return await have_same_chunks(left, right, one.node.size)
         except PermissionDenied:
             return await self._have_same_maps(one, other)
         except (ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
@@ -96,7 +86,6 @@ class Contents:
             if await self._is_only_damaged(older, newer):
                 return False
             raise
-        return True
 
     async def _have_same_maps(self, one: Item, other: Item) -> bool:
         """Let a node compare files that the caller may not read. An update may have copied one."""
@@ -112,12 +101,7 @@ class Contents:
             if not (first := page.next_chunk):
                 return page.is_same
 
-    async def _chunks(self, item: Item, offset: int) -> dict[int, object]:
-        options = self._loader.options(item.version)
-        found = await fetch_map(self._loader.core, options, item.at, offset, MAP_BYTES)
-        return {index: chunk.layout for index, chunk in found.chunks.items()}
-
-    async def _read(self, item: Item, offset: int, length: int = BLOCK_BYTES) -> bytes:
+    async def _read(self, item: Item, offset: int, length: int) -> bytes:
         options = self._loader.options(item.version)
         return (await read_at(self._loader.core, options, item.at, offset, length))[1]
 
