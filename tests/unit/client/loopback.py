@@ -230,7 +230,7 @@ class Cluster:
             self._commit,
             time.monotonic,
             self.leader_address,
-            lambda command, call: self.name_leases.wait_s(command, call.connection),
+            lambda command, call: self.name_leases.prepare_answer(command, call.connection),
         )
         self._ticks: asyncio.TimerHandle | None = None
         self._is_ending_recalls = False

@@ -103,8 +103,11 @@ class NameLeases:
         _, names = changes.setdefault((left.session, left.seq), (now_s + GRANTED_S, set()))
         names.update(left.names)
 
-    def wait_s(self, command: Command, client: object) -> float:
-        """Return how long the answer to an applied command must wait; 0 for most."""
+    def prepare_answer(self, command: Command, client: object) -> float:
+        """Grant the leases that an applied command implies. Return the seconds until its answer.
+
+        Most answers need not wait.
+        """
         key = command.session, command.seq
         for effect in self._machine.effects:  # results may come before effects
             if type(effect) is DirectoryLeft and (effect.session, effect.seq) == key:

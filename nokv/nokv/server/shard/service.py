@@ -542,7 +542,7 @@ class Service:
         way_s = self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
         if not self._duties.active:
             self.name_leases.distrust()
-        return max(way_s, self.name_leases.wait_s(command, call.connection))
+        return max(way_s, self.name_leases.prepare_answer(command, call.connection))
 
     def _check(self, call: Call, queued_s: float, command: Command) -> None:
         """Raise an error if the command must not be replicated."""

@@ -27,7 +27,7 @@ class Leader:
     def wait_s(self, op, client):
         self.command = self.shard.command(op)
         assert not self.shard.entry(self.command)[0].code
-        return pytest.approx(self.leases.wait_s(self.command, client))
+        return pytest.approx(self.leases.prepare_answer(self.command, client))
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_later_leases_do_not_delay_a_repeated_command_for_ever():
     leader.shard.machine.take_effects()
     for _ in range(4):
         leader.grant(b"new", B)
-    assert leader.leases.wait_s(leader.command, A) == 0
+    assert leader.leases.prepare_answer(leader.command, A) == 0
 
 
 @pytest.mark.parametrize("is_polled", [False, True])
