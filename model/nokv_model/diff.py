@@ -158,4 +158,5 @@ def _changed(old: Inode, new: Inode) -> int:
     is_data = differ("size", "target", "rdev") or has_other_bytes
     is_touched = differ("mtime_ns") and not (old.is_directory or is_rewritten or is_data)
     is_set = is_touched or differ("mode", "uid", "gid", "flags", "access_acl", "default_acl")
-    return is_data * Changed.DATA + is_set * Changed.ATTRIBUTES + differ("xattrs") * Changed.XATTRS
+    parts = {Changed.DATA: is_data, Changed.ATTRIBUTES: is_set, Changed.XATTRS: differ("xattrs")}
+    return sum(part for part, has_changed in parts.items() if has_changed)

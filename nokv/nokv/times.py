@@ -104,7 +104,7 @@ def _datetime(match: re.Match[str], now_ns: int) -> datetime:
         found = date(*map(int, re.split("[-/]", day)))
     hour = int(match["hour"] or 0)
     if match["half"] and hour <= 12:
-        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
+        hour = hour % 12 + (12 if match["half"].lower() == "pm" else 0)
     clock = time.fromisoformat(f"{hour:02}{match['rest'] or ''}")
     return datetime.combine(found, clock, zone).astimezone()
 

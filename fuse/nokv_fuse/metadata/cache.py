@@ -137,7 +137,7 @@ class Cache:
 
         `is_result`: the request was itself a command in `changing`.
         """
-        if asked.node.changes == asked.changes + 2 * is_result:
+        if asked.node.changes == asked.changes + (2 if is_result else 0):
             asked.node.kept = attr, asked.sent_ns + self._valid_ns
 
     def keep_last(self, directory: Node, attr: Attr) -> None:

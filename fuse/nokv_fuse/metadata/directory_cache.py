@@ -137,7 +137,7 @@ class DirectoryCache:
         directory.names[name] = data
         if (order := directory.order) is not None:
             index = bisect_left(order, name)
-            order[index : index + bool(old)] = [name] * bool(data)
+            order[index : index + bool(old)] = [name] if data else []
             if not data:  # the list shows that it is absent
                 del directory.names[name]
                 self._shrink(directory, n_bytes)

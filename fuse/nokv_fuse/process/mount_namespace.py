@@ -214,7 +214,7 @@ def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> m
         mounts.need_device()
     hint = hint_for_namespaces()  # a new user namespace has other ids and limits
     try:
-        mounts.call("unshare", "", CLONE_NEWNS | CLONE_NEWUSER * bool(uid))
+        mounts.call("unshare", "", (CLONE_NEWNS | CLONE_NEWUSER) if uid else CLONE_NEWNS)
         if uid:  # the cluster must not take the user for root
             Path("/proc/self/setgroups").write_text("deny")
             Path("/proc/self/uid_map").write_text(f"{uid} {uid} 1")

@@ -175,7 +175,7 @@ class Confined(Program):
                 self.signal(number)
 
     def _warn(self, text: str, hint: str) -> None:
-        lines = [f"nokv: {text}", *[f"hint: {hint}"] * bool(hint), ""]
+        lines = [f"nokv: {text}", f"hint: {hint}", ""] if hint else [f"nokv: {text}", ""]
         with suppress(OSError):
             sys.stderr.write(self._streams.newline.join(lines))
 

@@ -48,7 +48,8 @@ def build_filter(name: str, *, is_root: bool) -> bytes:
     machine, absent = MACHINES[name], (RETURN, 0, 0, FAIL | errno.ENOSYS)
     steps = [(LOAD, 0, 0, ARCH), (IF_EQUAL, 1, 0, machine.arch), (RETURN, 0, 0, KILL)]
     steps += [(LOAD, 0, 0, NUMBER), (IF_AT_LEAST, 0, 1, X32), absent]
-    for number in (*machine.keyrings, IO_URING_SETUP, *[machine.mount, FSOPEN] * is_root):
+    mounting = (machine.mount, FSOPEN) if is_root else ()
+    for number in (*machine.keyrings, IO_URING_SETUP, *mounting):
         steps += [(IF_EQUAL, 0, 1, number), absent]
     steps += [(IF_EQUAL, 0, 3, machine.socket), (LOAD, 0, 0, FIRST_ARGUMENT)]
     steps += [(IF_EQUAL, 0, 1, AF_VSOCK), absent, (RETURN, 0, 0, ALLOW)]

@@ -176,7 +176,8 @@ class Overlay:
             raise NeedsCluster
         self._charge(directory, 1, len(target))
         if parent.mode & S_ISGID:
-            new = replace(new, gid=parent.gid, mode=new.mode | S_ISGID * is_directory)
+            inherited = S_ISGID if is_directory else 0
+            new = replace(new, gid=parent.gid, mode=new.mode | inherited)
         inode = Inode(new, 0, {}, is_directory, 0, (), target, has_no_xattrs=True)
         self.inodes[new.inode] = inode
         self._add(directory, name, inode, new.ctime_ns)

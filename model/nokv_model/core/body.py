@@ -60,7 +60,7 @@ class Run(NamedTuple):
         assert self.offset <= start < end <= self.end
         skip = start - self.offset
         data = self.data[skip : skip + end - start]
-        within = self.object_offset + skip * bool(self.object or self.foreign)
+        within = self.object_offset + (skip if self.object or self.foreign else 0)
         return Run(start, end - start, self.object, within, data, self.born, self.foreign)
 
 

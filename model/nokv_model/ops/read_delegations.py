@@ -43,7 +43,7 @@ def delegate(step: Step, op: Delegate) -> Done:
             )
     elif step.forest.is_shown(directory) and len(_way(step.forest, directory)) <= WAY_MAX:
         if len(every) < DELEGATIONS_MAX:
-            born_ns = step.cluster_ns * (step.state.format >= OWN_CHANGES_FORMAT)
+            born_ns = step.cluster_ns if step.state.format >= OWN_CHANGES_FORMAT else 0
             every[directory.key] = Delegation(frozenset({op.holder}), born_ns=born_ns)
         elif not any(one.recalled for one in every.values()):
             young = {

@@ -151,7 +151,7 @@ def _collect_holds(state: KV, named: LmdbKV) -> int:
             before = named.scan(Family.HISTORY, inode, inode + keys.pack(first + 1), reverse=True)
             emptied = next((int.from_bytes(key[-8:]) for key, _ in before), 0)
         for obj, born in holds:
-            _add(named, [obj], _USER.pack(death, born, emptied * (born == first)))
+            _add(named, [obj], _USER.pack(death, born, emptied if born == first else 0))
 
     for drop, pinned in _drops(state):
         if drop.history:

@@ -128,9 +128,13 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         hint += "; or ignore what should never arrive"
         raise error.reworded(hint=hint) from None
     resolved = _conflicts(done.resolved) if done.resolved else None
-    notes = [f"also ignored, as in earlier merges: {', '.join(done.ignored)}"] * bool(done.ignored)
-    notes += [f"only in the copy: {by_folder(done.skipped)}"] * bool(done.skipped)
-    notes += [f"replaced whole: {by_folder(done.rebuilt)}"] * bool(done.rebuilt)
+    notes = (
+        [f"also ignored, as in earlier merges: {', '.join(done.ignored)}"] if done.ignored else []
+    )
+    if done.skipped:
+        notes.append(f"only in the copy: {by_folder(done.skipped)}")
+    if done.rebuilt:
+        notes.append(f"replaced whole: {by_folder(done.rebuilt)}")
     notes += done.warnings
     for one in done.repositories[:ROWS_MAX]:
         kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])
@@ -232,7 +236,8 @@ async def _text(fs: ReadHandle, path: str) -> bytes:
 
 def _changes(found: Iterable[Difference], limit: int) -> Table:
     rows = [
-        (one.kind + "M" * bool(one.old_path and one.what), one.path, one.old_path) for one in found
+        (f"{one.kind}M" if one.old_path and one.what else one.kind, one.path, one.old_path)
+        for one in found
     ]
     return Table(("change", "path", "was"), rows[:limit], len(rows))
 

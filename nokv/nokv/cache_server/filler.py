@@ -48,7 +48,8 @@ class Filler:
                 self._credit_bytes = min(self._size_bytes, self._credit_bytes + int(length))
                 outcome = "hit" if source == b"HIT" else "miss" if status == b"206" else "bypassed"
                 self.requests[outcome] += 1
-                self.hit_bytes += int(length) * (outcome == "hit")
+                if outcome == "hit":
+                    self.hit_bytes += int(length)
             case [status, *_] if status != b"425":
                 self.requests["refused" if status == b"403" else "failed"] += 1
 

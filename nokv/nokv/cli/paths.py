@@ -193,7 +193,7 @@ def _split(text: str, role: Role, find: Callable[[str], Place | None]) -> tuple[
         return find(text), "."
     if is_local:
         output.note(f"commands cannot follow the link {text}: its target is a path of this machine")
-    return place, name + "/" * text.endswith("/")
+    return place, f"{name}/" if text.endswith("/") else name
 
 
 # ---------------------------------------------------------------- patterns and snapshots

@@ -103,8 +103,9 @@ class Console:
         proxy = self._public.netloc.lower().removesuffix(":443") or name
         self._origins = {f"https://{proxy}"} if public or name not in _LOOPBACK else set()
         """The origin of a proxy, which may replace the header Host."""
+        prefix = "__Host-" if access.is_shared else ""
         # Browsers share cookies between the ports of a host.
-        self._cookie = f"{'__Host-' * access.is_shared}nokv-{address.listen.getsockname()[1]}"
+        self._cookie = f"{prefix}nokv-{address.listen.getsockname()[1]}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request."""

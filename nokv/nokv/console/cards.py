@@ -62,7 +62,8 @@ class Card:
     def omit(self, reason: str) -> None:
         """Note that a part of the change is not shown."""
         self.is_whole = False
-        self.notes += [reason] * (reason not in self.notes)
+        if reason not in self.notes:
+            self.notes.append(reason)
 
 
 class Cards:
@@ -117,7 +118,9 @@ class Cards:
                 return card
             card.has_base = True
             for name, data in (("ours", old), ("theirs", new)):
-                title = f"From the base to {name}" + ": the same lines" * (data == base)
+                title = f"From the base to {name}"
+                if data == base:
+                    title += ": the same lines"
                 card.rows.append(text.Row("side", 0, 0, title))
                 await self._compare(card, base, data)
         return card
@@ -201,8 +204,10 @@ class Cards:
         encodings = dict.fromkeys(
             (b"\0" in one and wide_encoding(one)) or "utf-8" for one in (was, now) if one
         )
-        card.notes += ["Encoding: " + " → ".join(encodings)] * bool(encodings.keys() - {"utf-8"})
-        card.notes += ["Line ends: CRLF"] * text.has_only_crlf(old + new)
+        if encodings.keys() - {"utf-8"}:
+            card.notes.append("Encoding: " + " → ".join(encodings))
+        if text.has_only_crlf(old + new):
+            card.notes.append("Line ends: CRLF")
         is_alone = self._visit.get("file")
         limits = (ALONE_ROWS_MAX, ALONE_CHARACTERS_MAX) if is_alone else (ROWS_MAX, CHARACTERS_MAX)
         found = await asyncio.to_thread(text.compare, card.change.path, old, new, *limits)

@@ -61,7 +61,7 @@ def omission(points: Sequence[Sequence[Any]], *, is_log: bool) -> str:
     lacking = [y for x, y in points if y is not None and not _point(x, y, is_log=is_log)]
     if is_log and any(y <= 0 for y in lacking):
         return "a log scale cannot show its values of 0 or less"
-    return f"the chart cannot show its numbers beyond {LARGEST:g}" * bool(lacking)
+    return f"the chart cannot show its numbers beyond {LARGEST:g}" if lacking else ""
 
 
 def _point(x: float, y: float | None, *, is_log: bool) -> tuple[float, float] | None:

@@ -80,7 +80,8 @@ def _tensors(data: bytes) -> Preview:
     ]
     total = sum(math.prod(one.shape) for one in tensors.values())
     note = f"{plural(len(rows), 'tensor')} with {total:,} parameters."
-    note += f" The first {LINES_MAX} are shown." * (len(rows) > LINES_MAX)
+    if len(rows) > LINES_MAX:
+        note += f" The first {LINES_MAX} are shown."
     first = [[("Metadata", "Value"), *islice(metadata.items(), ROWS_MAX)]] if metadata else []
     return Preview(
         tables=[*first, [("Tensor", "Type", "Shape", "Parameters"), *rows[:LINES_MAX]]], note=note
@@ -115,9 +116,9 @@ def _table(content: str, *, is_whole: bool) -> Preview | None:
     above, rows = read_cells(data, ROWS_MAX + 1)
     is_cut = not is_whole or len(rows) > ROWS_MAX or any(len(row) > COLUMNS_MAX for row in rows)
     notes = (
-        "The plain text has more lines above this table." * bool(above.strip()),
-        "This file is not UTF-8, so it is shown as Windows-1252." * (not is_utf8(data)),
-        "Only the beginning is shown." * is_cut,
+        "The plain text has more lines above this table." if above.strip() else "",
+        "" if is_utf8(data) else "This file is not UTF-8, so it is shown as Windows-1252.",
+        "Only the beginning is shown." if is_cut else "",
     )
     table = [row[:COLUMNS_MAX] for row in rows[:ROWS_MAX]]
     note = " ".join(filter(None, notes))

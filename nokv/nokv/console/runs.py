@@ -108,7 +108,10 @@ async def _bad_ends(
 
 
 async def _lines(visit: Visit, path: str, chosen: list[str], metric: str) -> dict[str, Any]:
-    lines, notes = {}, [f"The chart shows up to {LINES_MAX} runs."] * (len(chosen) > LINES_MAX)
+    lines, notes = (
+        {},
+        [f"The chart shows up to {LINES_MAX} runs."] if len(chosen) > LINES_MAX else [],
+    )
     is_log = bool(visit.get("log"))
     for name in (unquote(one, errors="surrogateescape") for one in chosen[:LINES_MAX]):
         try:

@@ -26,7 +26,8 @@ class LocalGateway:
 
     def __init__(self, cluster: str, folder: Path, *options: str) -> None:
         self.port: Final = free_ports(1)[0]
-        self.endpoint: Final = f"http{'s' * ('--tls-cert' in options)}://127.0.0.1:{self.port}"
+        scheme = "https" if "--tls-cert" in options else "http"
+        self.endpoint: Final = f"{scheme}://127.0.0.1:{self.port}"
         self.log: Final = folder / f"gateway-{self.port}.log"
         self._key = folder / "gateway.key"
         self._options = ["--cluster", cluster, "--key-file", str(self._key), *options]

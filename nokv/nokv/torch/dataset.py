@@ -198,7 +198,7 @@ class Dataset(torch.utils.data.Dataset):
             return
         files, paths, before = self._files, self._paths, self._facts
         is_edited = files is not None and paths is not None and paths != files.names()
-        self._open(snapshot, ["paths"] * (self._has_set_paths or is_edited))
+        self._open(snapshot, ["paths"] if self._has_set_paths or is_edited else [])
         if before.get("paths") == self._facts.get("paths"):
             self._paths = paths
         elif any(before[one] != self._facts[one] for one in self._used - {"contents"}):

@@ -159,7 +159,7 @@ def _listed(metrics: set[str], wanted: str) -> str:
     """Return a hint with the metrics that exist, the most similar ones first."""
     names = sorted(one for one in metrics if one.lower() not in STEPS)
     names.sort(key=lambda one: wanted.lower() not in one.lower() and one not in wanted)
-    more = ", ..." * (len(names) > METRICS_LISTED_MAX)
+    more = ", ..." if len(names) > METRICS_LISTED_MAX else ""
     listed = shown(", ".join(names[:METRICS_LISTED_MAX]))
     return f"its metrics are {listed}{more}" if names else "it has no metrics"
 
@@ -168,7 +168,7 @@ def _remarks(metric: str, points: list[tuple[float, float]], abandoned: int) -> 
     """Yield what the rows do not show: that a run has diverged, or was resumed."""
     if odd := [point for point in points if not math.isfinite(point[1])]:
         step, value = odd[0]
-        more = f", and not finite at {plural(len(odd) - 1, 'later step')}" * (len(odd) > 1)
+        more = f", and not finite at {plural(len(odd) - 1, 'later step')}" if len(odd) > 1 else ""
         yield f"{metric} is {'NaN' if math.isnan(value) else value} at step {step}{more}"
     if abandoned:
         yield (
@@ -236,7 +236,8 @@ def _points(kind: str, data: bytes, metric: str, metrics: set[str]) -> tuple[lis
     except Exception as error:  # noqa: BLE001  the parsers are others', and the files hostile
         return [], f"it cannot be read: {type(error).__name__}"
     metrics.update(metric.removesuffix(state.metric) + name for name in last.columns)
-    doubt = last.problem * bool(state.points) or last.doubts().get(state.metric, "")
+    problem = last.problem if state.points else ""
+    doubt = problem or last.doubts().get(state.metric, "")
     of_steps = state.step_doubts.values() if state.points else ()
     return state.points, "; ".join(filter(None, (*of_steps, doubt)))
 

@@ -74,7 +74,9 @@ class Tokens(AuthenticationBackend):
         token = find(self._path, secret) if secret else None
         if token is None or self._verbs is None:
             message = "send a token: Authorization: Bearer ..., from nokv token create"
-            raise AuthenticationError(message + " or nokv mcp token create" * bool(self._verbs))
+            if self._verbs:
+                message += " or nokv mcp token create"
+            raise AuthenticationError(message)
         core = self._verbs.fs.core
         may_write = token.write and bool(core.root or core.caller.token)
         return AuthCredentials([WRITE] if may_write else []), Agent(token.name, self._verbs)

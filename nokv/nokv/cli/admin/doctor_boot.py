@@ -70,7 +70,9 @@ def order() -> Iterator[Finding]:
     """Check that each mount stops after its users, and before the network and a local node."""
     has_node = bool(_units(NODE))
     for name, path in _units("nokv-mount@*.service", "nokv-gateway.service").items():
-        wanted = [f"Before={JOBS}"] * ("@" in name) + [f"After={NODE}"] * has_node
+        wanted = [f"Before={JOBS}"] if "@" in name else []
+        if has_node:
+            wanted.append(f"After={NODE}")
         if missing := " and ".join(one for one in wanted if one not in _order_of(path)):
             advice = f"add that to its section [Unit], then run {RELOAD}"
             if name == MOUNT:

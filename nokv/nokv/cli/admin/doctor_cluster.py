@@ -105,7 +105,8 @@ async def _run(
     try:
         for shard, found in (await look_at_others(seen, cluster_id, token)).items():
             on_finding(_quorum(found, f"shard {shard}"))
-            serving += [shard] * has_quorum(found)
+            if has_quorum(found):
+                serving.append(shard)
             for one in found:
                 if one.status is None:
                     subject, advice = f"shard {shard} at {one.address}", "read that node's log"

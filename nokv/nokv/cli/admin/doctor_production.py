@@ -47,7 +47,7 @@ def _of_node(config: NodeConfig, folder: Path) -> Iterator[Finding]:
 
     data = Path(config.data_dir)
     is_own = data.stat().st_dev != Path("/").stat().st_dev
-    text = f"{data} is {'not ' * is_own}on the root filesystem"
+    text = f"{data} is {'not on' if is_own else 'on'} the root filesystem"
     yield _point("own disk", is_own, text, "stop the node, and move it to a disk of its own")
 
     private = (data / IDENTITY_FILE, data / KEYRING_FILE, folder / "environment")

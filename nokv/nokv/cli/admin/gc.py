@@ -238,7 +238,8 @@ def _print_histories(histories: list[Retained]) -> None:
         reach = "begins within a minute" if one.is_on else "off"
         if one.oldest_wall_ns:
             reach = f"back to {output.moment(one.oldest_wall_ns)}, {output.size(one.size_bytes)}"
-        print(f"history of      {name}{' (removed)' * one.is_removed}: {reach}")
+        mark = " (removed)" if one.is_removed else ""
+        print(f"history of      {name}{mark}: {reach}")
     if more := histories[RETAINERS_SHOWN:]:
         print(f"history of      {len(more)} more, which --json lists")
 

@@ -85,7 +85,8 @@ def report(clients: Sequence[ClientInfo]) -> str:
 
 def _top(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
     more = len(rows) - ROWS_SHOWN
-    return table(head, rows[:ROWS_SHOWN]) + f"\nand {more} more; --json lists all" * (more > 0)
+    rest = f"\nand {more} more; --json lists all" if more > 0 else ""
+    return table(head, rows[:ROWS_SHOWN]) + rest
 
 
 def _row(one: ClientInfo) -> tuple[str, ...]:
@@ -110,7 +111,7 @@ def _credential(one: ClientInfo) -> str:
     parts = (
         one.certificate and f"certificate {one.certificate}",
         one.token and f"token {one.token}",
-        "old " * one.has_old_secret + "admin secret" * one.is_operator,
+        "old admin secret" if one.has_old_secret else "admin secret" if one.is_operator else "",
     )
     return ", ".join(filter(None, parts)) or "none"
 

@@ -306,9 +306,8 @@ async def _run_in_copy(
             await recorder.before()
             code, is_lost = await _serve(program, fs, mount, run, place, below, options, recorder)
             await recorder.after()
-            work.exit_code = (
-                before.exit_code if before and before.state else code or EXIT_FAILED * is_lost
-            )
+            failure = EXIT_FAILED if is_lost else 0
+            work.exit_code = before.exit_code if before and before.state else code or failure
     except ConfigError:
         if not (resumed or program.has_started):
             await fs.runs.discard(run.name)

@@ -55,9 +55,13 @@ async def list_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
             continue
         left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
         state = f"failed with {status.exit_code}" if status.exit_code else status.state
-        marks = [state, "merged" * status.is_merged, "sandboxed" * status.is_sandboxed]
+        marks = [
+            state,
+            "merged" if status.is_merged else "",
+            "sandboxed" if status.is_sandboxed else "",
+        ]
         original = output.shown(run.checkout or run.path)
-        words = [run.name, original, left, "incomplete" * is_incomplete, *marks]
+        words = [run.name, original, left, "incomplete" if is_incomplete else "", *marks]
         print("  ".join(filter(None, words)))
     return 0
 
@@ -148,9 +152,8 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
             say(f"if {output.shown(path)} was renamed, add --from and its new path")
         say(f"copy {name} remains:")
         is_refused = isinstance(error, NotPermitted) and await fs.runs.is_incomplete(name)
-        await say_next(
-            fs, run, options, force=options.force or is_refused, moved=path * (path != run.path)
-        )
+        moved = "" if path == run.path else path
+        await say_next(fs, run, options, force=options.force or is_refused, moved=moved)
         return EXIT_FAILED
     if settings:
         output.warn(f"hooks and config of git have arrived, and can run commands: {settings}")
@@ -165,7 +168,8 @@ async def _git_settings(fs: AsyncClient, name: str) -> str:
     paths: list[str] = []
     with suppress(NokvError):  # an accept does not need to read the changes
         async for change in fs.runs.diff(name):
-            paths += [change.path] * (len(paths) < SHOWN_MAX and _is_git_setting(change))
+            if len(paths) < SHOWN_MAX and _is_git_setting(change):
+                paths.append(change.path)
     return output.shown(", ".join(paths))
 
 
@@ -183,7 +187,9 @@ async def merge_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     if not (options.json or options.dry_run):
         sys.stdout.flush()
         if code and await _is_repository(fs, run, options.original):
-            words = ("--fetch", run.name, *["--from", options.original] * bool(options.original))
+            words = ["--fetch", run.name]
+            if options.original:
+                words += ["--from", options.original]
             say(f"let git merge it instead: {output.command(options.printed, 'run', *words)}")
         say_kept(run.name, options)
     return code
@@ -269,8 +275,10 @@ async def say_next(
         if is_wanted and await _can_accept(fs, run):
             verbs.append("accept")
     for verb in verbs:
-        words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
-        more = ["--skip-ignored"] * (skips and verb == "merge")
+        words = [f"--{verb}", name, "--from", moved] if moved else [f"--{verb}", name]
+        if force:
+            words.append("--force")
+        more = ["--skip-ignored"] if skips and verb == "merge" else []
         say(f"{verb}: {output.command(options.printed, 'run', *words, *more)}")
     if run.checkout or options.sandbox:
         say(f"show it to an editor: {run_view.command_for(name, options)}")
@@ -317,7 +325,8 @@ async def show_changes(
             continue
         totals.add(change)
         count += 1
-        rows += [change] * (count <= ORDERED_MAX or change.before is not None)
+        if count <= ORDERED_MAX or change.before is not None:
+            rows.append(change)
     # The fetch and the patch of a checkout leave its ignored files alone.
     arriving = [one._replace(before=None) for one in rows] if run.checkout else rows
     warnings = await merge_warnings(fs, arriving, run.snapshot) if rows and warns else ()

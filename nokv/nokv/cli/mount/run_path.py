@@ -43,11 +43,9 @@ async def warn_if_bypassed(fs: AsyncClient, run: Run, options: argparse.Namespac
             else _has_work(fs.runs.conflicts(run.name))
         ):
             original = output.shown(run.checkout or run.path)
-            output.warn(
-                f"the files of the copy are unchanged, but the original {original} has changed",
-                "if a server outside did the command's work, check the original, and use --path DIR"
-                * (not options.path),
-            )
+            text = f"the files of the copy are unchanged, but the original {original} has changed"
+            hint = "if a server outside did the command's work, check the original"
+            output.warn(text, "" if options.path else f"{hint}, and use --path DIR")
 
 
 async def _has_work(changes: AsyncIterator[Difference]) -> bool:

@@ -233,4 +233,4 @@ async def find_destinations(core: Core, options: argparse.Namespace) -> Destinat
             stores.append(
                 (parts.hostname or "", parts.port or (80 if parts.scheme == "http" else HTTPS))
             )
-    return Destinations(options.allow, nodes, stores, volume.bucket * (volume.kind == "s3"))
+    return Destinations(options.allow, nodes, stores, volume.bucket if volume.kind == "s3" else "")

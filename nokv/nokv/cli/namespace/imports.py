@@ -144,7 +144,7 @@ async def _import_new(fs: AsyncClient, options: argparse.Namespace) -> None:
         return
     verb = "dry run: would import" if options.dry_run else "imported"
     what = f"{output.plural(done.files, 'file')}, {output.size(done.bytes)}"
-    skipped = f"; skipped {output.plural(done.skipped, 'object')}" * bool(done.skipped)
+    skipped = f"; skipped {output.plural(done.skipped, 'object')}" if done.skipped else ""
     print(output.shown(f"{verb} {what} from {done.source.url} into {options.path}{skipped}"))
 
 
@@ -172,7 +172,7 @@ async def _copy(fs: AsyncClient, options: argparse.Namespace) -> int:
         output.line({**output.named("path", options.path), **counts, "still_foreign": holders})
     else:
         verb = "dry run: would copy" if options.dry_run else "copied"
-        failed = f"; {done.failed} failed" * bool(done.failed)
+        failed = f"; {done.failed} failed" if done.failed else ""
         print(f"{verb} {output.plural(done.files, 'file')}, {output.size(done.bytes)}{failed}")
         for holder in holders:
             print(f"still needs the bucket: {output.shown(holder)}")
@@ -211,7 +211,7 @@ def _steps() -> Iterator[OnStep]:
 
         def show(step: str, done: int, total: int) -> None:
             shown: Callable[[int], str] = output.size if step == "copying" else "{:,}".format
-            text = f"{step} {shown(done)}" + f" of {shown(total)}" * bool(total)
+            text = f"{step} {shown(done)} of {shown(total)}" if total else f"{step} {shown(done)}"
             text = "waiting for a refresh that runs, or was killed" if step == "waiting" else text
             bar.update(task, description=text, completed=done, total=total or None)
 

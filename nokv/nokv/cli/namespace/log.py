@@ -88,7 +88,8 @@ def _text(entry: LogEntry, *, is_gone: bool = False, in_path: bool = False) -> s
         head.append(f"token {entry.token}")
     if entry.snapshot:
         word = {"rollback": "to ", "clone": "at "}.get(entry.kind, "")
-        head.append(f"{word}{entry.snapshot}{' (deleted or expired)' * is_gone}")
+        mark = " (deleted or expired)" if is_gone else ""
+        head.append(f"{word}{entry.snapshot}{mark}")
     if entry.undoes:
         head.append(f"undoes {entry.undoes}")
     if entry.base and entry.kind in {"accept", "merge"}:

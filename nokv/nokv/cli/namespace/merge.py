@@ -121,7 +121,7 @@ def _in_namespace(pattern: str) -> str:
     place = mount_paths.find_as_written(pattern) if pattern.startswith("/") else None
     if place is None:
         return pattern
-    found = MountedPath(place.path + "/" * pattern.endswith("/"))
+    found = MountedPath(f"{place.path}/" if pattern.endswith("/") else place.path)
     found.written = pattern
     return found
 
@@ -202,7 +202,8 @@ async def perform(
         say(line)
     path, what = output.shown(target), totals.text(sizes=False)
     if options.dry_run:
-        say(f"dry run: {what}{f'; {path} would be replaced' * done.is_replaced}")
+        replacing = f"; {path} would be replaced" if done.is_replaced else ""
+        say(f"dry run: {what}{replacing}")
     elif not done.id:
         say(f"nothing to merge into {path}")
     else:
@@ -210,7 +211,9 @@ async def perform(
         new = {one.path for one in done.changes if not one.before}
         steps = sum(one.path.rpartition("/")[0] not in new for one in done.changes)
         is_large = done.is_replaced or steps > MERGE_STEPS_MAX // 2  # a replaced file takes two
-        undo = ("--undo", str(done.id), target, *["--replace"] * is_large)
+        undo = ["--undo", str(done.id), target]
+        if is_large:
+            undo.append("--replace")
         say(f"undo: {output.command(printed, 'merge', *undo)}")
         if done.is_replaced and is_shown:
             say("programs that work in it must enter it again: cd .")
@@ -227,7 +230,9 @@ def _notes(done: MergeResult) -> Iterator[str]:
     if named := sorted({*done.left_out} - {*done.skipped}):
         more = len(named) - LEFT_OUT_MAX
         paths = output.shown(", ".join(named[:LEFT_OUT_MAX]))
-        yield f"ignored changes: {paths}{f', and {more} more' * (more > 0)}"
+        if more > 0:
+            paths += f", and {more} more"
+        yield f"ignored changes: {paths}"
     if done.ignored:
         patterns = output.shown(", ".join(done.ignored))
         yield f"also ignored, because merges in the other direction left it out: {patterns}"
@@ -245,7 +250,8 @@ def commit_lines(
 ) -> list[str]:
     """Return indented lines for commits, the refs that keep them, and the next commands."""
     lines = [f"{commit.id[:8]} {commit.subject}" for commit in commits[:COMMITS_MAX]]
-    lines += ["... and more"] * (len(commits) > COMMITS_MAX)
+    if len(commits) > COMMITS_MAX:
+        lines.append("... and more")
     lines += [f"kept as {ref}" for ref in refs]
     lines += [f"{purpose}: {command}" for purpose, command in steps]
     return [f"  {output.shown(line)}" for line in lines]

@@ -40,5 +40,7 @@ async def retaining(fs: AsyncClient, below: str | None = None) -> AsyncIterator[
             text = (
                 f"files that are deleted outside {output.shown(path)} are retained by its {count}"
             )
-            some = " ".join(names[:NAMES_SHOWN]) + " ..." * (len(names) > NAMES_SHOWN)
+            some = " ".join(names[:NAMES_SHOWN])
+            if len(names) > NAMES_SHOWN:
+                some += " ..."
             yield text, f"to free that space: nokv snapshot delete {some}"

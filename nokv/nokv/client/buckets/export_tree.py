@@ -163,7 +163,7 @@ class Tree:
             files: list[Row] = []
             async for entry in self._handle(folder).scandir(self.path_of(folder)):
                 attr = attr_of(entry)
-                key = folder + entry.name + "/" * entry.is_dir()
+                key = folder + entry.name + ("/" if entry.is_dir() else "")
                 if (reason := _why_skipped(entry)) or entry.is_symlink():
                     if refused := _refusal(place, key, 0):  # so it has no old object either
                         report(Exported(key, "skipped", error=refused))
@@ -236,7 +236,7 @@ class Tree:
                     target, hops = await handle.readlink(where), hops + 1
                     done, todo = "/" if target[0] == "/" else done, target.split("/") + todo
                 else:
-                    done = step + "/" * (kind == FileType.DIRECTORY)
+                    done = f"{step}/" if kind == FileType.DIRECTORY else step
         return "" if todo else done
 
     async def _identified(
@@ -318,9 +318,10 @@ def _why_skipped(entry: Entry) -> str:
 
 def _refusal(place: Place, key: str, size: int) -> OSError | None:
     """Return why a file or directory cannot get an object; None if it can."""
-    whole = place.key_of(key + "x" * key.endswith("/"))
+    whole = place.key_of(f"{key}x" if key.endswith("/") else key)
     # On SeaweedFS, `a\b` would replace the object `a/b`.
-    if flaw := key_flaw(whole) or "some servers turn its backslash into a slash" * ("\\" in whole):
+    backslash = "some servers turn its backslash into a slash" if "\\" in whole else ""
+    if flaw := key_flaw(whole) or backslash:
         return InvalidArgument(f"its path cannot be a key, because {flaw}", hint="rename it")
     if size > TARGET_BYTES_MAX:
         return FileTooLarge("an object cannot be larger than 5 TiB", hint="split the file")

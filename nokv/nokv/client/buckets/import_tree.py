@@ -95,7 +95,9 @@ class Filler:
             for (key,) in rows:
                 refuse(key, "it is both a file and a directory")
         if invalid and not skip_invalid:
-            message = f"cannot import {first}" + f", and {invalid - 1} more" * (invalid > 1)
+            message = f"cannot import {first}"
+            if invalid > 1:
+                message += f", and {invalid - 1} more"
             raise InvalidArgument(message, hint="import the others with --skip-invalid")
         await asyncio.to_thread(self._inventory.drop_clashes)
         ([totals],) = [

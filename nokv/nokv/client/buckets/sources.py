@@ -299,7 +299,9 @@ class Sources(Part):
                 holders[use.holder] = None
         if holders:
             more = len(holders) - HOLDERS_MAX
-            names = ", ".join([*holders][:HOLDERS_MAX]) + f", and {more} more" * (more > 0)
+            names = ", ".join([*holders][:HOLDERS_MAX])
+            if more > 0:
+                names += f", and {more} more"
             hint = "store files with nokv import --copy; nokv snapshot delete; nokv trash empty"
             raise NotEmpty(f"{source.url} is in use by {names}", hint=hint)
         await self._do_in(0, RemoveSource(number))

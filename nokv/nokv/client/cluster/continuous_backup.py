@@ -60,7 +60,7 @@ async def backup_status(core: Core) -> AsyncIterator[BackupStatus]:
             one.lag_ms / 1000,
             one.problem,
             one.copies,
-            one.upkeep.earliest_ns * is_stored,
+            one.upkeep.earliest_ns if is_stored else 0,
             one.upkeep.retention.keep_ns / 1e9,
         )
 

@@ -224,7 +224,9 @@ async def _pins(core: Core, views: set[int]) -> dict[int, list[tuple[int, Retain
 
 async def _owner(core: Core, pin: PinRow) -> Retainer | None:
     """Return the owner of a pin; None for a deleted backup, whose pins end by themselves."""
-    name = "-- " * pin.name.startswith("-") + shlex.quote(pin.name)
+    name = shlex.quote(pin.name)
+    if pin.name.startswith("-"):
+        name = f"-- {name}"
     if pin.why == Why.SNAPSHOT:
         note = _PART.format(decode_name(pin.path)) if pin.path else ""
         return Retainer("snapshot", pin.name, f"nokv snapshot delete {name}", note)
@@ -237,7 +239,7 @@ async def _owner(core: Core, pin: PinRow) -> Retainer | None:
 
 async def _clone(core: Core, pin: PinRow) -> Retainer:
     path = decode_name(await core.shards.path_of(core.shard, pin.path))
-    volume = _VOLUME * (pin.view == ROOT_VIEW)
+    volume = _VOLUME if pin.view == ROOT_VIEW else ""
     top = re.match(rf"{reserved.ABOVE}/run-\d+/[\w.-]+", path)
     if top and (copy := reserved.copy_at(top[0].encode())):
         name = copy[1] if copy[0] == reserved.owner_of(core.caller) else "/".join(copy)
@@ -246,7 +248,8 @@ async def _clone(core: Core, pin: PinRow) -> Retainer:
         return Retainer("clone", path, "nokv workspace list")
     old, new = shlex.quote(path), shlex.quote(f"{path}.nokv-copy")
     command = f"nokv cp -a {old} {new} && nokv mv --exchange {new} {old} && nokv rm -r {new}"
-    return Retainer("clone", path, command, _REPLACE + _REMOVE * (not pin.is_original) + volume)
+    advice = _REPLACE if pin.is_original else _REPLACE + _REMOVE
+    return Retainer("clone", path, command, advice + volume)
 
 
 def _history(row: Retained) -> Retainer:

@@ -139,7 +139,8 @@ class Report:
                 try:
                     await work(batch)
                 except OSError as error:
-                    self.fail(batch, error, subject(batch[0]) + " and others" * (len(batch) > 1))
+                    others = " and others" if len(batch) > 1 else ""
+                    self.fail(batch, error, subject(batch[0]) + others)
 
         async with all_or_none() as workers:
             for _ in range(parallel):

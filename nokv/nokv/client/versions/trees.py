@@ -123,7 +123,8 @@ class Tree(Part):
                     found = f"{above}/{decode_name(entry.name)}", _seen(entry.attr)
                     if found[0] not in skipped:
                         yield found
-                        waiting += [found] * is_directory(found[1])
+                        if is_directory(found[1]):
+                            waiting.append(found)
 
     async def read(self, seen: Seen, bytes_max: int = COMPARED_BYTES_MAX) -> bytes | None:
         """Return the contents of a file or link; None if too large. Raises GenerationMismatch."""

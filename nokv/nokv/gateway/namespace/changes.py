@@ -293,7 +293,8 @@ class Target:
             if self.replaced and not self.keeps_inode:
                 ops.append(Unlink(at(names[:-1]), names[-1]))
             # A part has its checksum in its ETag, where a listing finds it.
-            etag = " ".join((properties.etag, *properties.checksum * self._is_part))
+            checksum = properties.checksum if self._is_part else ()
+            etag = " ".join((properties.etag, *checksum))
             ops += make(at(names[:-1]), names[-1], self.mode), SetEtag(at(names), etag)
             if setgid and above.gid in caller.groups and not self.keeps_inode:
                 ops.append(SetAttr(at(names), gid=self.directory.gid))  # a stage inherits no group

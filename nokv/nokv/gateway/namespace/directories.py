@@ -65,9 +65,8 @@ async def remove(
             ops.append(Prune(bucket.at(()), Removal.NEVER))  # it may be a prefix of another bucket
     elif is_marker:
         ops.append(SetXattr(at(names), HIDDEN, b""))
-        ops += [RemoveXattr(at(names), PROPERTIES)] * (
-            PROPERTIES in await bucket.xattr_names(names)
-        )
+        if PROPERTIES in await bucket.xattr_names(names):
+            ops.append(RemoveXattr(at(names), PROPERTIES))
     op = ops[0] if len(ops) == 1 and not is_marker else Atomic(tuple(ops))
     await change(bucket.core, bucket.options, op, when)
     if not is_current:
@@ -151,9 +150,11 @@ async def clear(bucket: Bucket, tree: Entries) -> tuple[list[InnerOp], tuple[Pre
             ops.append(Unlink(parent, names[-1]))
         else:
             ops.append(Prune(at, Removal.REQUIRED) if is_current else Rmdir(parent, names[-1]))
-        when += [VersionIs(at, attr.version)] * (not attr.children)
+        if not attr.children:
+            when.append(VersionIs(at, attr.version))
         if count < len(tree):  # between two batches, an emptied parent must not become a key
-            ops += [Prune(parent, Removal.NEVER)] * is_current
+            if is_current:
+                ops.append(Prune(parent, Removal.NEVER))
             if not count % BATCH:
                 await change(bucket.core, bucket.options, Atomic(tuple(ops)), tuple(when))
                 ops, when = [], []

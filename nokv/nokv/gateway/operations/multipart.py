@@ -41,7 +41,9 @@ async def create_multipart_upload(call: Call) -> Response:
     """Answer CreateMultipartUpload."""
     request, target = call.request, await call.target()
     algorithm = checksums.known(request.headers.get(f"{HEADER}algorithm", ""))
-    kinds = [COMPOSITE] * (algorithm != "crc64nvme") + [FULL] * (algorithm in checksums.CRCS)
+    kinds = [] if algorithm == "crc64nvme" else [COMPOSITE]
+    if algorithm in checksums.CRCS:
+        kinds.append(FULL)
     kind = request.headers.get(f"{HEADER}type", algorithm and kinds[0]).upper()
     if kind and not (algorithm and kind in kinds):
         raise S3Error("InvalidRequest", f"the checksum {algorithm!r} cannot have the type {kind}")

@@ -194,7 +194,8 @@ class Payload(Contents):
             given = trailer.pop("x-amz-trailer-signature", "")
             text = "".join(f"{name}:{value}\n" for name, value in trailer.items())
             self._signature.check_trailer(given, text.encode())
-        if list(trailer) != [HEADER + self._trailer] * bool(self._trailer):
+        announced = [HEADER + self._trailer] if self._trailer else []
+        if list(trailer) != announced:
             raise S3Error("MalformedTrailerError", "the trailer is not that of x-amz-trailer")
         if trailer:
             self._expect(checksums.given_in(trailer))

@@ -176,8 +176,9 @@ def _version_2(request: Request, secret_of: SecretOf, now_s: float) -> Signature
     _move_headers(request, "x-amz-", "content-md5", "content-type")
     signed = sorted(filter(_SIGNED_BY_V2.fullmatch, query))
     resource = "&".join(f"{name}={query[name]}" if query[name] else name for name in signed)
-    path = f"/{request.bucket}" * request.is_host_style + request.raw_path
-    path += "/" * (not request.key and not path.endswith("/"))
+    path = f"/{request.bucket}{request.raw_path}" if request.is_host_style else request.raw_path
+    if not request.key and not path.endswith("/"):
+        path += "/"
     lines = (
         *(request.method, headers.get("content-md5", ""), headers.get("content-type", ""), expires),
         *(f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-amz-")),

@@ -144,7 +144,7 @@ class SharedCaches:
     def _skip(self, address: str, error: Exception) -> None:
         self._skipped_until_s[address] = time.monotonic() + SKIP_S
         reason = str(error) or "no answer in time"
-        hint = f"; check {AUTHORITY_ENV}" * ("CERTIFICATE_VERIFY_FAILED" in reason)
+        hint = f"; check {AUTHORITY_ENV}" if "CERTIFICATE_VERIFY_FAILED" in reason else ""
         self.failed(f"{address}: {reason}{hint}")
 
     def failed(self, reason: str) -> None:

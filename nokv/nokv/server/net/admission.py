@@ -67,7 +67,9 @@ class Admission:
 
     def refusal_of_hello(self, role: int, connections: int) -> Overloaded | None:
         """Return the error for the newest of so many connections; None if there is room."""
-        limit = self.connections_max + OPERATORS_MORE * (role == Role.ADMIN)
+        limit = self.connections_max
+        if role == Role.ADMIN:
+            limit += OPERATORS_MORE
         if connections <= limit or role == Role.WORKER:
             return None
         hint = "close other clients, or raise rpc.connections_max on the nodes"

@@ -205,7 +205,7 @@ class Shard:
                 needed_machine_format=lambda: self.port.machine.format,
                 on_role_change=self._role_changed,
                 free_bytes=lambda: self.free_bytes,
-                condition=self.integrity.condition | (Condition.LOST * is_lost),
+                condition=self.integrity.condition | (Condition.LOST if is_lost else 0),
                 on_outvoted=self.integrity.outvoted,
             )
         except ConfigurationError as error:

@@ -79,7 +79,8 @@ class Ancestor:
             return attr
         count, parent = len(self._names(place)), self._cover.parents.get(place, (-1, 0))
         inode = replace(ANCESTOR, nlink=2 + count, children=count)
-        return make_attr(*place, replace(inode, parent=parent[1] * (parent[0] == place[0])), 0)
+        above = parent[1] if parent[0] == place[0] else 0
+        return make_attr(*place, replace(inode, parent=above), 0)
 
     def _look_up(self, request: Lookup) -> AttrReply:
         place = self._cover.ways[self._place].get(request.name)

@@ -266,7 +266,8 @@ def list_pins(txn: Txn, _caller: Caller, request: ListPins) -> PinsReply:
         if pin.snapshot:
             name, snapshot = snapshots[pin.snapshot]
             is_part = snapshot.inode != view_of(txn, snapshot.view).root
-            rows.append(PinRow(view, version, Why.SNAPSHOT, name, snapshot.path * is_part))
+            part = snapshot.path if is_part else b""
+            rows.append(PinRow(view, version, Why.SNAPSHOT, name, part))
         elif pin.clone:
             views = [pin.clone, *(heir for _, heir in heirs[pin.clone][:HEIRS_MAX])]
             rows += _clone_rows(txn, PinRow(view, version, Why.CLONE), views)

@@ -186,7 +186,7 @@ def list_retained(txn: Txn, caller: Caller, request: ListRetained) -> RetainedRe
             return RetainedReply(tuple(rows), more=True, after=key)
         view = int.from_bytes(key)
         record = view_of(txn, view)
-        part = costs_of(txn, view, request.after[keys.VIEW_BYTES :] * (key == first))
+        part = costs_of(txn, view, request.after[keys.VIEW_BYTES :] if key == first else b"")
         cost += VIEW_COST + part.examined
         if not record.shard and (not record.dead or txn.moments(view) or part.found):
             size_bytes = sum(cost.kept.size_bytes for cost in part.found)

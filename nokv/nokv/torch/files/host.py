@@ -93,7 +93,8 @@ class Host:
             if not is_kept and size > len(self._buffer):
                 self._buffer = _allocate(size, is_pinned=_needs_pin(value))
             value = copy_to_host(value, _allocate(size) if is_kept else self._buffer[:size])
-        self._small_bytes += size * is_kept
+        if is_kept:
+            self._small_bytes += size
         (self._small if is_kept else self._last)[number] = value
         return value
 

@@ -143,8 +143,8 @@ class Merged:
         part = state = self._parts[next(iter(shard.copies))]
         for key in shard.path:
             if (part := part.children[key]).scope == "module":
-                return DRIFT_DEFAULT * part.has_dtensors
-        return DRIFT_DEFAULT * state.has_dtensors
+                return DRIFT_DEFAULT if part.has_dtensors else 0
+        return DRIFT_DEFAULT if state.has_dtensors else 0
 
     @property
     def drifted(self) -> list[Path]:

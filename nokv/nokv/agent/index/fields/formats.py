@@ -108,7 +108,7 @@ def format_of(name: bytes, rules: Rules = (), above: str = "") -> str:
         return MLFLOW
     text = name.decode(errors="replace")
     if above.startswith(MLFLOW) and len(above) < NAME_CHARACTERS_MAX:
-        return f"{above}{'/' * (above != MLFLOW)}{text}"
+        return above + text if above == MLFLOW else f"{above}/{text}"
     return STEP if NUMBERED.fullmatch(text) else ""
 
 

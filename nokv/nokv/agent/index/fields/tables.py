@@ -97,9 +97,9 @@ def read_cells(data: bytes, rows_max: int) -> tuple[str, list[list[str]]]:
     delimiter, start = _layout(data)
     rows = list(islice(filter(_width, _Rows(data[start:], delimiter)), rows_max))
     if rows:
-        rows[0] = [""] * _has_row_names(data[start : start + HEAD_BYTES], delimiter) + _names(
-            rows[0]
-        )
+        rows[0] = _names(rows[0])
+        if _has_row_names(data[start : start + HEAD_BYTES], delimiter):
+            rows[0].insert(0, "")
     return decoded(data[:start]), rows
 
 
@@ -151,7 +151,7 @@ def _is_header(cells: list[str], state: State) -> bool:
 
 
 def _set_header(cells: list[str], state: State) -> None:
-    state.header = [""] * state.has_row_names + _names(cells)
+    state.header = ["", *_names(cells)] if state.has_row_names else _names(cells)
     names = [name for name in state.header if name]
     if len(set(names)) < len(names) or (names and all(map(_is_number, names))):
         state.problem = "the header does not give each column a name of its own"

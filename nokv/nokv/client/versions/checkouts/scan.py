@@ -147,7 +147,8 @@ class Scanner:
                 found[path] = stamp_of(one)
             elif stat.S_ISDIR(one.st_mode):
                 found[path] = one.st_mode, 0, 0, 0, 0
-                below += [path + b"/"] * (path != GIT)
+                if path != GIT:
+                    below.append(path + b"/")
         return below
 
     def unreadable(self, path: bytes) -> PermissionDenied:

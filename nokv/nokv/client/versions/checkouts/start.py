@@ -45,7 +45,7 @@ async def uploaded(
 def _check(core: Core, scanner: Scanner) -> None:
     check_checkout(scanner.top)
     check_excluded(scanner)
-    store = core.volume.bucket * (core.volume.kind == "local")
+    store = core.volume.bucket if core.volume.kind == "local" else ""
     if store and Path(store).resolve().is_relative_to(scanner.top):
         hint = "keep the cluster outside of the checkout"
         raise NotPermitted("the checkout contains the cluster's store {}", store, hint=hint)

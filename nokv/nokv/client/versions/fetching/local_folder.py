@@ -56,7 +56,7 @@ class LocalFolder:
         with suppress(FileNotFoundError, NotADirectoryError):
             if not path or is_directory(self.find([path]).get(path)):
                 names = os.listdir(self._prefix + path)  # noqa: PTH208 - bytes
-                return [path + b"/" * bool(path) + name for name in names]
+                return [path + b"/" + name if path else name for name in names]
         return []
 
     def read_many(self, paths: Iterable[bytes], limit: int) -> dict[bytes, bytes]:

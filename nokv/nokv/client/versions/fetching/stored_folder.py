@@ -78,7 +78,7 @@ class StoredFolder:
                     raise ResultTooLarge(f"its directories have over {ENTRIES_MAX} entries")
                 for one in page.entries:
                     assert one.attr is not None, "a listing with attributes has them"
-                    child = path + b"/" * bool(path) + one.name
+                    child = path + b"/" + one.name if path else one.name
                     found[child] = node_of(one.attr)
                     self.addresses[child] = At(one.attr.view, one.attr.inode, follow=False)
         self._listings[path] = found

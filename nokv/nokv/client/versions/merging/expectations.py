@@ -52,7 +52,8 @@ def of_result(result: MergeResult, *, git: str, chown: bool) -> str:
         changes = tuple(_without_sums(row) for row in changes if "/.git/" not in f"/{row.path}")
     rows = [(*row[:3], msgspec.msgpack.encode(row[3:])) for row in changes]
     effect = rows, [tuple(one) for one in result.resolved], result.texts, *["chown"] * chown
-    effect += (result.rebuilt,) * bool(result.rebuilt)
+    if result.rebuilt:
+        effect += (result.rebuilt,)
     return digest((*effect, git, result.repositories) if git else effect)
 
 

@@ -46,7 +46,8 @@ def by_folder(paths: Iterable[str], folders: Mapping[str, str] | None = None) ->
     single = (path for some in groups.values() if len(some) <= GROUP_MAX for path in some)
     names = sorted((*single, *names), key=lambda name: (name.count("/"), name))
     more = len(names) - NAMES_MAX
-    return ", ".join(names[:NAMES_MAX]) + f", and {more:,} more" * (more > 0)
+    rest = f", and {more:,} more" if more > 0 else ""
+    return ", ".join(names[:NAMES_MAX]) + rest
 
 
 async def warnings_of(
@@ -109,7 +110,9 @@ def _by_suffix(text: str) -> str:
     """Return the pattern for the same suffix, below the same directory of the top."""
     first, slash, _ = text[1:].partition("/")
     suffix = posixpath.splitext(text)[1]
-    return f"/{first}/**" * bool(slash) + f"/*{suffix}" if suffix and text[0] == "/" else text
+    if not suffix or text[0] != "/":
+        return text
+    return f"/{first}/**/*{suffix}" if slash else f"/*{suffix}"
 
 
 def _by_parent(text: str) -> str:

@@ -519,7 +519,8 @@ class _Attempt(_Pinning):
         whole = Planned(plan.steps, plan.subjects)
         early, late = split(whole, {}, self._core.caller.uid)
         can_stage = self._is_safe and bool(early.steps) and not _is_large(late)
-        return [False] * (not _is_large(whole)) + [True] * can_stage
+        ways = [] if _is_large(whole) else [False]
+        return [*ways, True] if can_stage else ways
 
     # ------------------------------------------------------------ applying
 

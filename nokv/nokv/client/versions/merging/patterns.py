@@ -46,9 +46,10 @@ class Pattern:
         self._stored = None
         if not line.startswith("#"):
             self._stored = StoredPattern(sparing_git(_ESCAPE.sub(_as_set, line)))
-            slash = "/" * line.endswith("/")
+            slash = "/" if line.endswith("/") else ""
             path = "/".join(names_of(line))
-            line = "/" * is_anchored(line) + path + slash if path else "*"
+            anchor = "/" if is_anchored(line) else ""
+            line = anchor + path + slash if path else "*"
         self.stored = self._stored.stored if self._stored else ""
         """Its text for a clone's record; empty for a comment."""
         self._takes_top = line.endswith("/**")
@@ -68,7 +69,8 @@ class Pattern:
         is_stored = bool(self._stored and self._stored.matches(names, is_directory=is_directory))
         if not names:
             return is_stored
-        found = self._spec.match_file(_by_bytes("/".join(names)) + "/" * is_directory)
+        slash = "/" if is_directory else ""
+        found = self._spec.match_file(_by_bytes("/".join(names)) + slash)
         # Unlike in git, `d/**` also matches the directory `d`, and `run[1]` that very name.
         found |= is_stored and ((self._takes_top and is_directory) or bool(self._sets & {*names}))
         if found != is_stored or (

@@ -30,7 +30,7 @@ def lost_paths(files: list[MergeFile]) -> Iterator[str]:
         if (target := file.items[TARGET]) and file not in listed:
             kept = frozenset() if Changed.DATA in _what(file) else file.final
             for slot in file.names[TARGET] - kept:
-                yield slot_path(slot, is_old=True) + "/" * target.is_directory
+                yield slot_path(slot, is_old=True) + ("/" if target.is_directory else "")
 
 
 def _usage(files: list[MergeFile]) -> dict[MergeFile, tuple[int, int]]:

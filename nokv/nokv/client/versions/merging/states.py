@@ -155,7 +155,9 @@ class States:
                     message = f"{self.text(side, key)} has changes that you may not read"
                     raise PermissionDenied(message, hint="leave it out with --ignore")
         is_moved = (base.directory, base.name) != (source.directory, source.name)
-        inodes = [0 if ino == base.top else ino for ino in found.inodes] + [0] * is_moved
+        inodes = [0 if ino == base.top else ino for ino in found.inodes]
+        if is_moved:
+            inodes.append(0)
         return [(number, ino) for ino in inodes]
 
     def _is_left_out(self, number: int, side: int, place: Place) -> bool:

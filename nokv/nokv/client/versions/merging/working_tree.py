@@ -135,7 +135,9 @@ class WorkingTree:
 
     def _ignores(self, scope: _Scope, path: str, *, is_directory: bool) -> bool:
         top, rules, _ = scope.repository
-        name = encode_name(path[len(top) + 1 :]) + b"/" * is_directory
+        name = encode_name(path[len(top) + 1 :])
+        if is_directory:
+            name += b"/"
         return rules.ignores(name) and not self._tracks(path)
 
     def _tracks(self, path: str) -> bool:

@@ -101,5 +101,6 @@ def _sides(change: Difference) -> list[tuple[str, Seen]]:
 
 def _repository(path: str, seen: Seen) -> str:
     """Return the `.git` directory at or above a path, or an empty string."""
-    above, found, _ = f"/{path}{'/' * is_directory(seen)}".partition("/.git/")
+    slash = "/" if is_directory(seen) else ""
+    above, found, _ = f"/{path}{slash}".partition("/.git/")
     return f"{above}/.git"[1:] if found else ""

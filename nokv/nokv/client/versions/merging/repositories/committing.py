@@ -91,7 +91,9 @@ class MergedPaths:
         for path in paths:
             if inner := nested.intersection(_way(path)):
                 plain |= inner & self._tracked
-            elif not any(one.ignores(path + b"/" * (path not in written)) for one in self._rules):
+            elif not any(
+                one.ignores(path if path in written else path + b"/") for one in self._rules
+            ):
                 plain.add(next((one for one in _way(path) if one in whole), path))
             elif path in self._tracked or path in gone:
                 forced.add(path)
@@ -104,7 +106,7 @@ class MergedPaths:
         """Return a path of the merge as one of the working tree, if it is that."""
         path = encode_name(text)
         is_inside = path.startswith(self._tree) and b".git" not in path.split(b"/")
-        return [path.removeprefix(self._tree)] * is_inside
+        return [path.removeprefix(self._tree)] if is_inside else []
 
 
 def _way(path: bytes) -> list[bytes]:
@@ -115,5 +117,5 @@ def _words(paths: set[bytes]) -> str:
     """Return paths as arguments that git takes for neither patterns nor options."""
     names = map(decode_name, sorted(paths))
     return " ".join(
-        quoted(":(literal)" * bool(re.search(r"^[-:]|[*?[\\]", it)) + it) for it in names
+        quoted(f":(literal){it}" if re.search(r"^[-:]|[*?[\\]", it) else it) for it in names
     )

@@ -96,7 +96,11 @@ def unsupported_format(one: Checkout) -> str:
         return "the target has no valid one"
     if b"reftable" in one.entries:
         return "its refs are in a reftable (to change that: git refs migrate --ref-format=files)"
-    return "it has alternates, or is a partial clone" * (one.has_alternates or one.is_partial_clone)
+    return (
+        "it has alternates, or is a partial clone"
+        if one.has_alternates or one.is_partial_clone
+        else ""
+    )
 
 
 def _changed(old: Refs, new: Refs) -> set[bytes]:

@@ -107,7 +107,7 @@ class PinnedFolder:
         if above is None or not above.node.entries:
             return {}
         return {
-            path + b"/" * bool(path) + name: item.node
+            (path + b"/" + name if path else name): item.node
             for key in states.listing(side, above)
             if (item := states.item(side, key))
             for directory, name in item.names

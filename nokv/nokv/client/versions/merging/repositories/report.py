@@ -106,7 +106,8 @@ def _settings(repository: Repository) -> tuple[list[bytes], list[bytes]]:
             continue
         full = repository.path + b"/" + path
         if repository.way is Way.NEW and repository.sides and path == b"config":
-            omitted += [full] * (not harmless_part(repository.sides.source.config)[1])
+            if not harmless_part(repository.sides.source.config)[1]:
+                omitted.append(full)
         elif not repository.shows(path):
             omitted.append(full)
         elif not (change.is_removed or repository.policy.is_undo):
@@ -118,7 +119,8 @@ def naming(text: str, paths: Collection[bytes]) -> Iterator[str]:
     """Yield a warning with the first of some paths, if there are any."""
     if paths:
         names, more = b", ".join(sorted(paths)[:PATHS_MAX]), len(paths) - PATHS_MAX
-        yield f"{text}: {decode_name(names)}" + f", and {more} more" * (more > 0)
+        rest = f", and {more} more" if more > 0 else ""
+        yield f"{text}: {decode_name(names)}{rest}"
 
 
 class _History:
