@@ -29,6 +29,14 @@ def test_the_same_command_continues_the_branch_on_the_new_main(shell):
     """) == ["0", "feature/x", "draft", "1", "mine", "1", "refused"]
 
 
+def test_a_command_starts_although_the_copy_has_lost_the_present_directory(shell):
+    assert shell(f"""{PROJECT}
+        mkdir src; commit src/b 0; cd src
+        nokv run --branch fix -- git mv ../src ../lib
+        nokv run --branch fix -- cat lib/b
+    """) == ["0"]
+
+
 def test_the_printed_command_undoes_a_run(shell):
     assert shell(f"""{PROJECT}
         nokv run --branch fix -- sh -c 'echo 1 > a; git commit -qam work; echo 2 > b'

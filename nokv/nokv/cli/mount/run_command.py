@@ -45,6 +45,7 @@ from nokv.errors import (
     ConfigError,
     LockHeld,
     NokvError,
+    NotADirectory,
     NotFound,
     NotPermitted,
     NotSupported,
@@ -423,10 +424,11 @@ async def _serve(
         has_read_only_keys=await has_read_only_keys(mount.core),
     )
     how = with_defaults(how, await mount.core.read_volume())
+    start = await _start_in(fs, run, place, below)
     device = Device("", place.directory, kernel_checks=program.kernel_checks, made=program.mount)
     answering = asyncio.create_task(
         answer(
-            *(mount, device, top, lambda: program.start(place.start(below))),
+            *(mount, device, top, lambda: program.start(start)),
             with_token(how, mount.core.caller),
             cover=cover,
             owner=None if program.kernel_checks else (os.geteuid(), os.getegid()),
@@ -453,6 +455,20 @@ async def _serve(
         renewing.cancel()
         for number in SIGNALS:
             loop.remove_signal_handler(number)
+
+
+async def _start_in(fs: AsyncClient, run: Run, place: Place, below: tuple[bytes, ...]) -> str:
+    """Return where the command starts. The copy may lack the user's present directory."""
+    top, start = place.shown(below), Path(place.start(below))
+    if start != top:
+        try:
+            await fs.lstat(f"{run.copy}/{start.relative_to(top)}")
+        except (NotFound, NotADirectory):
+            output.note(f"the copy has no {output.shown(str(start))}, so this starts at its top")
+            return str(top)
+        except NokvError:  # such as a link that only the mount can follow
+            pass
+    return str(start)
 
 
 def _pass_on(program: Program, number: int) -> None:

@@ -255,7 +255,7 @@ async def _say_trashed(fs: AsyncClient, name: str, entry: str, options: argparse
         for verb in ("restore", "empty")
     )
     what = "the copy" if await fs.core.speaks(REWIND_FORMAT) else "its files"
-    say(f"copy {name} has work that --merge has not taken, so it is in the trash")
+    say(f"copy {name} may have work that you lack, so it is in the trash")
     say(f"get {what} back: {restore}")
     say(f"delete it at once: {delete}")
 

@@ -267,8 +267,7 @@ class Runs(Part):
             name = name or naming.copy_name(branch)
         if name:
             _check_name(name)
-            if await self._has_snapshot(name):
-                raise _taken(name)
+            await self._need_unused(name, local)
         paths = [exclude] if isinstance(exclude, str) else exclude
         limit = BYTES_MAX if max_bytes is None else max_bytes
         async with AsyncExitStack() as stack:
@@ -281,6 +280,17 @@ class Runs(Part):
             path, adjust = await stack.enter_async_context(uploading)
             origin = _Origin(path, 0, adjust=adjust, message=naming.message_for(branch))
             return await self._start(origin, name, command, sandboxed=sandboxed)
+
+    async def _need_unused(self, name: str, local: str | os.PathLike[str]) -> None:
+        if not await self._has_snapshot(name):
+            return
+        with suppress(NotFound):
+            run = await self.get(name)
+            if run.checkout != await asyncio.to_thread(os.path.realpath, local):
+                message = f"you have a copy named {name} of {{}}"
+                hint = "choose another name with --name"
+                raise AlreadyExists(message, run.checkout or run.path, hint=hint)
+        raise _taken(name)
 
     async def _need_formats(self, shard: int, *, sandboxed: bool) -> None:
         if not await self._core.speaks(RUNS_FORMAT):
@@ -442,7 +452,10 @@ class Runs(Part):
         labels = [one.label for one in tokens if one.name == owner]
         if len(labels) != 1:
             message = f"{len(labels) or 'no'} tokens are named {owner}"
-            raise NotFound(message, hint="use the name that nokv run --list --all shows")
+            hint = "use the name that nokv run --list --all shows"
+            if not labels:
+                hint += f"; the copy of such a branch is named {naming.copy_name(name)}"
+            raise NotFound(message, hint=hint)
         return labels[0], last
 
     async def _run(self, owner: str, name: str, found: SnapshotReply) -> Run:
@@ -523,10 +536,12 @@ class Runs(Part):
     async def diff(self, name: str, state: int | None = None) -> AsyncIterator[Difference]:
         """Yield the changes of a copy since its start or one of its `states`, as `fs.diff`."""
         run = await self.get(name)
-        since = run.snapshot
-        if state is not None:
-            since = (await self._states(run).find(state, run.name)).snapshot.name
-        async for change in Comparison(self._core, self._options).diff(since, _address(run)):
+        if state is None:
+            changes = Comparison(self._core, self._options).diff(run.snapshot, _address(run))
+        else:
+            states = self._states(run)
+            changes = states.changes_since(await states.find(state, run.name))
+        async for change in changes:
             yield change
 
     def _states(self, run: Run) -> CopyStates:

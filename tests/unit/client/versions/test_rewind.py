@@ -71,6 +71,26 @@ async def test_a_rewind_restores_all_and_can_be_undone(monkeypatch) -> None:
 
 
 @in_loop
+async def test_a_restored_file_does_not_differ_from_its_state() -> None:
+    async with in_copy() as (_, fs, run):
+        first, second = await turn(fs, run, 1), await turn(fs, run, 2)
+        for number in first, second:
+            await fs.runs.rewind("fix", number)
+        assert not [one async for one in fs.runs.diff("fix", second)]
+        assert [one.path async for one in fs.runs.diff("fix", first)] == ["f"]
+
+
+@in_loop
+async def test_the_states_before_commands_outlast_their_equals() -> None:
+    async with in_copy() as (_, fs, run):
+        printed = []
+        for contents in range(1, 21):
+            printed.append(await before_command(fs, run))
+            await turn(fs, run, contents)
+        assert set(printed) <= set(await numbers(fs))
+
+
+@in_loop
 async def test_a_copy_that_is_changing_is_not_rewound(monkeypatch) -> None:
     monkeypatch.setattr(rewind, "QUIET_S", 3600)
     async with in_copy() as (_, fs, run):
@@ -96,7 +116,7 @@ async def test_the_newest_states_remain_and_those_before_pauses(monkeypatch) -> 
                 assert await before_command(fs, run) == 10
             else:
                 assert await turn(fs, run, number) == number
-        assert await numbers(fs) == [3, 9, 10, 20, *range(33, 61)]
+        assert await numbers(fs) == [3, 10, 20, *range(32, 61)]
 
 
 @in_loop

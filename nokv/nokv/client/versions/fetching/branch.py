@@ -79,9 +79,17 @@ class Branch:
         self.ref = work_ref(copy.name)
         self.old = resolve(target.refs, self.ref)
         """The result of the previous fetch; empty if there was none."""
+        refs = target.refs
+        self._fetched = [resolve(refs, name) for name in refs if name.startswith(self.ref)]
+        self._owned = [
+            resolve(refs, name)
+            for name in refs
+            if name.startswith(_OWNERS_REFS) and not layout.is_kept_ref(name)
+        ]
         used, wrap_ups = self._used_wrap_ups()
         continued = [name for name in used if self._can_continue(name, wrap_ups)]
-        self.is_rewritten = len(continued) < len(used)
+        left = self.history.lacking(self._fetched, [self.head]).keys() - wrap_ups
+        self.is_rewritten = len(continued) < len(used) or bool(self._used(left))
         """The owner has used commits that the copy has left since."""
         self.tip = self._new_tip(self._working_tree(changed, continued), continued)
         self.kept = self._further_refs()
@@ -92,18 +100,15 @@ class Branch:
 
         The new tip must continue the former, or a merge would keep what the copy has taken back.
         """
-        refs = self.sides.target.refs
-        fetched = [resolve(refs, name) for name in refs if name.startswith(self.ref)]
-        not_in_copy = self.history.beyond(fetched, [self.head])
+        not_in_copy = self.history.beyond(self._fetched, [self.head])
         wrap_ups = {name for name, commit in not_in_copy.items() if commit.message == self._message}
-        owned = [
-            resolve(refs, name)
-            for name in refs
-            if name.startswith(_OWNERS_REFS) and not layout.is_kept_ref(name)
-        ]
-        used = wrap_ups - self.history.beyond(wrap_ups, owned).keys()
+        used = self._used(wrap_ups)
         superseded = {parent for name in used for parent in not_in_copy[name].parents}
         return sorted(used - superseded), wrap_ups
+
+    def _used(self, commits: set[bytes]) -> set[bytes]:
+        """Return those commits that the owner has merged or pushed."""
+        return commits - self.history.beyond(commits, self._owned).keys()
 
     def _can_continue(self, wrap_up: bytes, wrap_ups: set[bytes]) -> bool:
         """Return whether the copy still has all of its own commits below a wrap-up.

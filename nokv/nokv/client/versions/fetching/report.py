@@ -11,7 +11,7 @@ from dulwich.objects import Commit
 
 from nokv.client.versions.fetching.branch import Branch
 from nokv.client.versions.fetching.result import Fetched
-from nokv.client.versions.fetching.reviews import reviewed_refs, short_name
+from nokv.client.versions.fetching.reviews import is_rewritten_on_remote, reviewed_refs, short_name
 from nokv.client.versions.git.checkout import Checkout, resolve
 from nokv.client.versions.merging.repositories.commits import plain_name
 from nokv.client.versions.merging.repositories.report import COMMITS_MAX, naming, shown_commit
@@ -47,7 +47,12 @@ def _next_steps(branch: Branch, reviewed: list[bytes]) -> Iterator[tuple[str, st
     yield "merge it", f"git merge {ref}"
     if not reviewed:
         target = quoted(f"{ref}:refs/heads/{_pushed_name(branch)}")
-        yield "push it", f"git push {remote} {target}"
+        own, owned = os.fsencode(branch.copy.branch), branch.sides.target.refs
+        # The remote has only the copy's earlier work then, as before a rebase or a rewind.
+        if own and is_rewritten_on_remote(branch.history, owned, own, branch.tip):
+            yield "push it", f"git push --force-with-lease {remote} {target}"
+        else:
+            yield "push it", f"git push {remote} {target}"
         return
     # Without the reviewer's commits, the remote would reject a push.
     name = quoted(branch.copy.branch)

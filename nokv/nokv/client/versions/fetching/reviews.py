@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import resolve
 from nokv.client.versions.git.history import History
+
+_REMOTES: Final = b"refs/remotes/"
 
 
 def reviewed_refs(
@@ -24,14 +27,22 @@ def reviewed_refs(
     known = [tip, *(resolve(owned, name) for name in owned if name.startswith(work))]
     found = []
     for name in sorted(owned):
-        if _is_named(name, branch) and history.beyond([resolve(owned, name)], known):
+        if _is_named(name, branch) and history.lacking([resolve(owned, name)], known):
             found.append(name)
             known.append(resolve(owned, name))
     return found
 
 
+def is_rewritten_on_remote(
+    history: History, owned: Mapping[bytes, bytes], branch: bytes, tip: bytes
+) -> bool:
+    """Return whether a remote has commits on a branch that `tip` does not continue."""
+    pushed = [name for name in owned if name.startswith(_REMOTES) and _is_named(name, branch)]
+    return bool(history.beyond([resolve(owned, name) for name in pushed], [tip]))
+
+
 def _is_named(ref: bytes, branch: bytes) -> bool:
-    if ref.startswith(b"refs/remotes/") and not layout.is_kept_ref(ref):
+    if ref.startswith(_REMOTES) and not layout.is_kept_ref(ref):
         return ref.split(b"/", 3)[3:] == [branch]
     return ref == b"refs/heads/" + branch
 

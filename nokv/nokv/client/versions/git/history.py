@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Final
@@ -79,6 +79,19 @@ class History:
             reach(parents, is_new=is_new and name in found)
         return dict(sorted(found.items(), key=lambda row: -_time(row[1])))
 
+    def lacking(self, tips: Sequence[bytes], known: Sequence[bytes]) -> dict[bytes, Commit]:
+        """Return the commits of `beyond`, except for those that `known` have in a rebased form."""
+        if not (found := self.beyond(tips, known)):
+            return {}
+        rebased = set(map(_authorship, self.beyond(known, tips).values()))
+        if rebased.isdisjoint(map(_authorship, found.values())):
+            return found
+        return {
+            name: commit
+            for name, commit in found.items()
+            if _authorship(commit) not in rebased and len(commit.parents) < 2  # it drops merges
+        }
+
     def changes(self, old: bytes, new: bytes) -> dict[bytes, bytes]:
         """Return the files that differ between two commits, with their new ids; empty if removed.
 
@@ -117,10 +130,15 @@ class History:
         if not isinstance(found, Tree):
             raise ValueError(f"object {tree.decode()} is not a tree")
         return {
-            one.path + b"/" * stat.S_ISDIR(one.mode): one.sha
+            (one.path + b"/" if stat.S_ISDIR(one.mode) else one.path): one.sha
             for one in found.iteritems()
             if not S_ISGITLINK(one.mode)
         }
+
+
+def _authorship(commit: Commit) -> tuple[object, ...]:
+    """Return what a rebase keeps of a commit."""
+    return commit.author, commit.author_time, commit.message
 
 
 def _time(one: Commit) -> int:

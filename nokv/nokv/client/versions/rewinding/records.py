@@ -52,7 +52,7 @@ class State(NamedTuple):
     number: int
     cause: Cause
     pauses_s: dict[int, int]
-    """How long the copy remained in earlier states, by their numbers."""
+    """How long the copy has remained in this and earlier states, by their numbers."""
     start: str
     """The name of the snapshot with which its copy began."""
     directory: At

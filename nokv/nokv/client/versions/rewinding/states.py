@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from nokv.client.cluster.calls import find_snapshot, query
+from msgspec.structs import replace
+
+from nokv.client.cluster.calls import ask, find_snapshot, query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.files.same_bytes import has_same_bytes
 from nokv.client.paths import components, join
 from nokv.client.reads import Part
-from nokv.client.versions.diff import Comparison
+from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.moments import list_moments
 from nokv.client.versions.rewinding import records, thinning
 from nokv.client.versions.rewinding.records import Cause, State
@@ -24,12 +27,19 @@ from nokv.client.versions.snapshots import (
     snapshots_named,
     temporary_snapshot,
 )
-from nokv.errors import AlreadyExists, NotFound, NotSupported, PermissionDenied, ResultTooLarge
+from nokv.errors import (
+    AlreadyExists,
+    NotFound,
+    NotSupported,
+    PermissionDenied,
+    ResultTooLarge,
+    Stale,
+)
 from nokv.types.formats import REWIND_FORMAT
 from nokv.types.moments import BUDGET_BYTES_MIN
-from nokv.types.reads import GetUsage, UsageReply
+from nokv.types.reads import PRESENT, AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.shards import shard_of
-from nokv.types.values import At
+from nokv.types.values import At, FileType
 from nokv.types.views import (
     HELD,
     ListSnapshots,
@@ -117,6 +127,29 @@ class CopyStates(Part):
             found.append(CopyState(state.number, row.created_wall_ns, cause, row.name, *described))
         return tuple(found)
 
+    async def changes_since(self, state: State) -> AsyncIterator[Difference]:
+        """Yield how the present differs from a state."""
+        row = state.snapshot
+        async for change in Comparison(self._core, self._options).diff(row.name, self._root):
+            if not await self._is_restored(change, row.version):
+                yield change
+
+    async def _is_restored(self, change: Difference, version: int) -> bool:
+        """Return whether a file only has a new inode, as after a rewind."""
+        was, now = change.before, change.after
+        if change.kind != "M" or was is None or now is None or was.file_type != FileType.REGULAR:
+            return False
+        as_before = replace(now, view=was.view, inode=was.inode, generation=was.generation)
+        if as_before != was or was.inode == now.inode:
+            return False
+        core, options = self._core, self._options
+        with suppress(NotFound, PermissionDenied, Stale):
+            past = options._replace(at_version=version)
+            old = await ask(core, past, GetAttr(At(was.view, was.inode), version), AttrReply)
+            new = await ask(core, options, GetAttr(At(now.view, now.inode)), AttrReply)
+            return await has_same_bytes(core, options, old.attr, new.attr, (version, PRESENT))
+        return False
+
     async def need_history(self) -> None:
         """Raise NotSupported if the copy keeps no states."""
         home, _ = await self._home()
@@ -140,14 +173,15 @@ class CopyStates(Part):
         named = await self._named(home)
         states = [one for one in named if one.snapshot.identity == start.identity]
         await records.end_states(self._core, self._options, [s for s in named if s not in states])
-        if states and cause != Cause.BEFORE and not await self._differs(home, states[-1]):
+        is_unchanged = bool(states) and not await self._differs(home, states[-1])
+        if is_unchanged and cause != Cause.BEFORE:
             return states[-1]
         page = await query(home, self._options, ListSnapshots(limit=1), SnapshotsReply)
         if page.is_half_full:
             message = "half of the snapshots that you or the volume may have exist"
             hint = "discard copies, or delete snapshots: nokv snapshot list"
             raise ResultTooLarge(message, hint=hint)
-        made = await self._create(start, states, cause)
+        made = await self._create(start, states, cause, is_unchanged=is_unchanged)
         await self._thin(home, {made.number, *spared})
         return made
 
@@ -158,13 +192,16 @@ class CopyStates(Part):
             return await has_changed(home, self._options, state.snapshot.name, present)
         return True
 
-    async def _create(self, start: SnapshotReply, states: list[State], cause: Cause) -> State:
+    async def _create(
+        self, start: SnapshotReply, states: list[State], cause: Cause, *, is_unchanged: bool
+    ) -> State:
         if states:
             first = states[-1].number + 1
         else:
             first = await records.first_number(self._core, self._options, start)
-        message = records.message_of(cause, _pauses_s(states, cause))
         for number in range(first, first + TRIES):
+            pauses_s = _pauses_s(states, cause, number, is_unchanged=is_unchanged)
+            message = records.message_of(cause, pauses_s)
             name = records.state_name(start.name, number)
             path = join(self._root.path)
             op = SnapshotCreate(self._root, name, path, HELD, message, is_temporary=True)
@@ -205,13 +242,18 @@ class CopyStates(Part):
         return thinning.over_budget(costs, needed, budget_bytes)
 
 
-def _pauses_s(states: list[State], cause: Cause) -> dict[int, int]:
-    """Return the pauses after these states, for the message of the next one."""
-    if not states:
-        return {}
-    newest = states[-1]
-    pauses_s = {one.number: newest.pauses_s.get(one.number, 0) for one in states}
-    pause_s = max(0, round((time.time_ns() - newest.snapshot.created_wall_ns) / 1e9))
+def _pauses_s(
+    states: list[State], cause: Cause, number: int, *, is_unchanged: bool
+) -> dict[int, int]:
+    """Return the pauses for the message of the next state, which has this cause and number."""
+    pauses_s: dict[int, int] = {}
+    if states:
+        newest = states[-1]
+        pauses_s = {one.number: newest.pauses_s.get(one.number, 0) for one in states}
+        pause_s = round((time.time_ns() - newest.snapshot.created_wall_ns) / 1e9)
+        pauses_s[newest.number] += max(0, pause_s)
     if cause == Cause.BEFORE:
-        pause_s = max(pause_s, BETWEEN_COMMANDS_S)
-    return pauses_s | {newest.number: pause_s}
+        # A summary prints the new number. So the new state gets the pause of an equal one.
+        earlier_s = pauses_s.pop(states[-1].number) if is_unchanged else 0
+        pauses_s[number] = max(earlier_s, BETWEEN_COMMANDS_S)
+    return pauses_s

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 from tests.unit.client.versions.checkouts.test_git import address, fs, sh
@@ -15,12 +16,13 @@ find . -name .git -prune -o -type f -print -exec cat {} ';' -o -type l -printf '
 
 
 def inside(fs, run, script):
-    """Run a script on the files of a copy, and store what it has changed in `.git`."""
+    """Run a script on the files of a copy, and store its `.git` and its new files at the top."""
     shutil.rmtree("../copy", ignore_errors=True)
     fs.get_tree(run.copy, "../copy")
     shown = sh(f"cd ../copy; {script}")
     fs.remove_tree(f"{run.copy}/.git")
-    fs.put_tree("../copy/.git", f"{run.copy}/.git")
+    for name in {path.name for path in Path("../copy").iterdir()} - set(fs.listdir(run.copy)):
+        fs.put_tree(f"../copy/{name}", f"{run.copy}/{name}")
     return shown
 
 
@@ -130,6 +132,31 @@ def test_the_commits_of_a_reviewer_are_named_and_continued(fs, place):
     steps = dict(fs.runs.fetch("fix").next_steps)
     sh(f"{steps['join them']}; {steps['push it']}")
     assert sh("git -C ../remote show fix:review fix:a").split() == ["0", "more"]
+
+
+def test_a_rebased_review_is_not_missing_and_can_be_pushed(fs):
+    sh("git init -q --bare ../remote; git remote add origin ../remote")
+    run = fs.runs.start_checkout(".", branch="fix")
+    inside(fs, run, "commit work 0")
+    sh(dict(fs.runs.fetch("fix").next_steps)["push it"])
+    sh("git switch -q fix; echo 0 > review; git add .; git commit -qm review; git push -q")
+    sh("git switch -q main; echo 0 > news; git add .; git commit -qm news")
+    fs.runs.follow("fix")
+    inside(fs, run, "git reset -q --hard origin/fix; git rebase -q main")
+    assert fs.runs.follow("fix").reviewed == ()
+    fetched = fs.runs.fetch("fix")
+    assert fetched.warnings == ()
+    sh(dict(fetched.next_steps)["push it"])
+    assert sh("git -C ../remote show fix:review fix:news fix:work").split() == ["0"] * 3
+
+
+def test_a_fetch_warns_if_the_copy_has_left_a_merged_commit(fs):
+    run = fs.runs.start_checkout(".", branch="fix")
+    inside(fs, run, "commit bad 0")
+    assert fs.runs.fetch("fix").warnings == ()
+    sh("git merge -q nokv/fix/work")
+    inside(fs, run, "git reset -q --hard HEAD~; echo 0 > good; git add .; git commit -qm better")
+    assert len(fs.runs.fetch("fix").warnings) == 1
 
 
 def test_a_fetch_names_the_owners_uncommitted_files(fs):
