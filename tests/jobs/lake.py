@@ -13,7 +13,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from tests.merging.meeting.rights import ACCESS, AUDITOR, DEFAULT, acl
+from tests.merging.together.rights import ACCESS, AUDITOR, DEFAULT, acl
 
 import nokv
 from nokv.local.cluster import LocalCluster

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.merging.meeting.rights import ACCESS, AUDITOR, GROUP, PEOPLE, acl
+from tests.merging.together.rights import ACCESS, AUDITOR, GROUP, PEOPLE, acl
 from tests.unit.client import loopback
 
 from nokv.client.files import segmented_upload

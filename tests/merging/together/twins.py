@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from hypothesis import strategies as st
 from tests.merging.machine import SEEN
-from tests.merging.meeting.doors import bucket, keys_in
-from tests.merging.meeting.expected import assert_equal, files, put
-from tests.merging.meeting.settings import assert_kept
-from tests.merging.meeting.world import SCRATCH, World
+from tests.merging.together.doors import bucket, keys_in
+from tests.merging.together.expected import assert_equal, files, put
+from tests.merging.together.settings import assert_kept
+from tests.merging.together.world import SCRATCH, World
 from tests.merging.trees import parent
 
 from nokv.errors import MergeConflict

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from tests.merging.edits import Edit
-from tests.merging.meeting import editing, settings, through_fsspec, through_s3, twins
-from tests.merging.meeting.editing import directories_in, files_in, free_path, pick
-from tests.merging.meeting.machine import NUMBERS, USERS, Meeting, step
+from tests.merging.together import editing, settings, through_fsspec, through_s3, twins
+from tests.merging.together.editing import directories_in, files_in, free_path, pick
+from tests.merging.together.machine import NUMBERS, USERS, Together, step
 
 DOORS = {"S3": through_s3, "fsspec": through_fsspec}
 DOOR_NAMES = st.sampled_from(["S3", "S3", "fsspec"])
 KINDS = (*through_s3.KINDS, *through_fsspec.KINDS, "setfacl")
 
 
-class AllDoors(Meeting):
+class AllDoors(Together):
     async def _apply(self, user: str, top: str, edit: Edit) -> None:
         """Turn a third of the edits of all rules into further kinds."""
         if edit.name == "b":

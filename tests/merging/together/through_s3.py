@@ -8,12 +8,12 @@ from operator import methodcaller as calling
 from hypothesis import note
 from tests.merging.edits import Edit
 from tests.merging.machine import SEEN
-from tests.merging.meeting.doors import UMASK, bucket, keys_in
-from tests.merging.meeting.editing import directories_in, files_in, free_path, paths_in, pick
-from tests.merging.meeting.expected import attribute, put
-from tests.merging.meeting.rights import UIDS, grants, rights_of
-from tests.merging.meeting.settings import assert_kept
-from tests.merging.meeting.world import World
+from tests.merging.together.doors import UMASK, bucket, keys_in
+from tests.merging.together.editing import directories_in, files_in, free_path, paths_in, pick
+from tests.merging.together.expected import attribute, put
+from tests.merging.together.rights import UIDS, grants, rights_of
+from tests.merging.together.settings import assert_kept
+from tests.merging.together.world import World
 from tests.merging.trees import Thing, Tree, is_within, parent
 
 from nokv.errors import InvalidArgument

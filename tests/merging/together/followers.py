@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from tests.merging.meeting.expected import Place, assert_equal, below, files
-from tests.merging.meeting.rights import may_read
+from tests.merging.together.expected import Place, assert_equal, below, files
+from tests.merging.together.rights import may_read
 from tests.merging.trees import Thing, Tree, is_within, last, parent
 
 from nokv.agent import Verbs

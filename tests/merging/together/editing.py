@@ -7,9 +7,9 @@ from operator import methodcaller as calling
 
 from hypothesis import note
 from tests.merging.edits import Edit
-from tests.merging.meeting.expected import below, files, having, put
-from tests.merging.meeting.rights import ACCESS, ACLS, DEFAULT, UIDS, rights_of
-from tests.merging.meeting.world import World
+from tests.merging.together.expected import below, files, having, put
+from tests.merging.together.rights import ACCESS, ACLS, DEFAULT, UIDS, rights_of
+from tests.merging.together.world import World
 from tests.merging.trees import is_within, parent
 
 from nokv.client.inner import move as mv

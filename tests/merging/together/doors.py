@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 
-from tests.merging.meeting.rights import GROUP, UIDS
-from tests.merging.meeting.world import SCRATCH, World
+from tests.merging.together.rights import GROUP, UIDS
+from tests.merging.together.world import SCRATCH, World
 from tests.unit.gateway.calling import KEY, S3, Answer
 
 from nokv.client import AsyncClient

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, Phase
 from hypothesis.internal.conjecture.providers import HypothesisProvider
 from hypothesis.internal.constants_ast import Constants
 from hypothesis.stateful import run_state_machine_as_test
-from tests.merging.meeting.all_doors import AllDoors
-from tests.merging.meeting.machine import Meeting
+from tests.merging.together.all_doors import AllDoors
+from tests.merging.together.machine import Together
 
 from nokv.agent.index.folder import save_rules
 from nokv.server.net import token_auth
@@ -54,11 +54,11 @@ def run(
         patch.setattr(HypothesisProvider, "_local_constants", Constants())
         save_rules([("*", "json")])
         machine = hypothesis.seed(seed)(
-            functools.partial(Meeting if sdk_only else AllDoors, server)
+            functools.partial(Together if sdk_only else AllDoors, server)
         )
         try:
             run_state_machine_as_test(machine, settings=settings)
         except (Exception, pytest.fail.Exception) as error:
             options = f"--start {seed} --shrink" + " --sdk-only" * sdk_only
-            error.add_note(f"repeat it: python -m tests.merging.meeting {options}")
+            error.add_note(f"repeat it: python -m tests.merging.together {options}")
             raise

@@ -10,7 +10,7 @@ import itertools
 import stat
 from typing import NamedTuple
 
-from tests.merging.meeting.rights import rights_of
+from tests.merging.together.rights import rights_of
 from tests.merging.trees import Thing, Tree, is_within, parent, shown, views
 
 Place = tuple[int, int]

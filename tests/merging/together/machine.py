@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from tests.merging.edits import edits
 from tests.merging.machine import ORIGIN, SEEN, How
-from tests.merging.meeting import editing
-from tests.merging.meeting.editing import directories_in, files_in, free_path, paths_in, pick
-from tests.merging.meeting.expected import (
+from tests.merging.together import editing
+from tests.merging.together.editing import directories_in, files_in, free_path, paths_in, pick
+from tests.merging.together.expected import (
     Import,
     Place,
     Saved,
@@ -30,9 +30,9 @@ from tests.merging.meeting.expected import (
     put,
     usage,
 )
-from tests.merging.meeting.merges import judge
-from tests.merging.meeting.rights import GROUP, UIDS, RightsCopier, may_read, rights_of
-from tests.merging.meeting.world import SCOPE, TOP, World
+from tests.merging.together.merges import judge
+from tests.merging.together.rights import GROUP, UIDS, RightsCopier, may_read, rights_of
+from tests.merging.together.world import SCOPE, TOP, World
 from tests.merging.trees import Tree, is_within, last, parent, shown
 from tests.merging.watching import temporary_snapshots
 from tests.stores import buckets, exports
@@ -125,7 +125,7 @@ def step(when=lambda _: True, *, declare=rule, once: bool = False, **arguments):
 
     def decorate(method):
         @functools.wraps(method)
-        def run(self: Meeting, **values) -> None:
+        def run(self: Together, **values) -> None:
             self.is_sound = False
             self.runner.run(method(self, **values))
             self.runner.run(self.world.check())
@@ -133,7 +133,7 @@ def step(when=lambda _: True, *, declare=rule, once: bool = False, **arguments):
             self.left_by[method] = self.world.tree
             SEEN["steps"] += 1
 
-        def is_due(self: Meeting) -> bool:
+        def is_due(self: Together) -> bool:
             return bool(when(self)) and not (once and self.left_by.get(method) == self.world.tree)
 
         made = declare(**arguments)(run)
@@ -142,7 +142,7 @@ def step(when=lambda _: True, *, declare=rule, once: bool = False, **arguments):
     return decorate
 
 
-class Meeting(RuleBasedStateMachine):
+class Together(RuleBasedStateMachine):
     def __init__(self, server: S3Server) -> None:
         super().__init__()
         self.runner, self.world, self.server = asyncio.Runner(), World(), server

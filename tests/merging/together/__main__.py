@@ -1,4 +1,4 @@
-"""`python -m tests.merging.meeting --minutes 30`: mix the SDK, fsspec and S3 at random."""
+"""`python -m tests.merging.together --minutes 30`: mix the SDK, fsspec and S3 at random."""
 
 import argparse
 import gc
@@ -10,7 +10,7 @@ import traceback
 
 import pytest
 from tests.merging.machine import SEEN
-from tests.merging.meeting.running import run
+from tests.merging.together.running import run
 
 from nokv.testing.minio import MinIO
 

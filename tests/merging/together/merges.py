@@ -7,9 +7,9 @@ from collections.abc import Collection
 from hypothesis import note
 from tests.merging import oracle, properties
 from tests.merging.machine import SEEN, How, check_refusal, check_result, described
-from tests.merging.meeting.expected import Place, Saved, below, put
-from tests.merging.meeting.rights import UIDS, may_read
-from tests.merging.meeting.world import DENIED, World
+from tests.merging.together.expected import Place, Saved, below, put
+from tests.merging.together.rights import UIDS, may_read
+from tests.merging.together.world import DENIED, World
 from tests.merging.trees import Thing, Tree, is_within, views
 from tests.merging.watching import step_limit
 

@@ -8,12 +8,12 @@ from operator import methodcaller as calling
 from hypothesis import note
 from tests.merging.edits import Edit
 from tests.merging.machine import SEEN
-from tests.merging.meeting.doors import with_fsspec
-from tests.merging.meeting.editing import files_in, free_path, paths_in, pick
-from tests.merging.meeting.expected import below, put
-from tests.merging.meeting.rights import UIDS
-from tests.merging.meeting.settings import assert_kept
-from tests.merging.meeting.world import World
+from tests.merging.together.doors import with_fsspec
+from tests.merging.together.editing import files_in, free_path, paths_in, pick
+from tests.merging.together.expected import below, put
+from tests.merging.together.rights import UIDS
+from tests.merging.together.settings import assert_kept
+from tests.merging.together.world import World
 from tests.merging.trees import Tree, is_within, last, parent
 
 KINDS = ("fsspec new", "fsspec over", "fsspec mv", "fsspec rm")

@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack
 from hypothesis import note
 from tests.machine.cold_twin import add_cold_twin
 from tests.merging.machine import ORIGIN, SEEN
-from tests.merging.meeting.expected import Expected, Place, assert_equal, attribute, put, usage
-from tests.merging.meeting.followers import Replay, check_index
-from tests.merging.meeting.rights import GROUP, UIDS, RightsCopier
-from tests.merging.meeting.settings import Settings, assert_kept
+from tests.merging.together.expected import Expected, Place, assert_equal, attribute, put, usage
+from tests.merging.together.followers import Replay, check_index
+from tests.merging.together.rights import GROUP, UIDS, RightsCopier
+from tests.merging.together.settings import Settings, assert_kept
 from tests.merging.trees import Tree, is_within
 from tests.unit.client import loopback
 

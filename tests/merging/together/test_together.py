@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 from tests.merging.machine import SEEN
-from tests.merging.meeting.running import run
+from tests.merging.together.running import run
 from tests.unit.rules import edited
 
 from nokv.agent.index.store import Store
@@ -114,7 +114,7 @@ def test_features_agree_with_a_tree_in_memory(s3: S3Server, seed: int) -> None:
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.planted("meeting", "name")
+@pytest.mark.planted("together", "name")
 @pytest.mark.parametrize("name", BUGS | DOOR_BUGS)
 def test_the_machine_finds_a_planted_bug(s3: S3Server, name: str) -> None:
     *edits, failure, first = (BUGS | DOOR_BUGS)[name]
