@@ -56,7 +56,16 @@ STEPS ?= 4000
 
 .PHONY: help
 help:
-	@sed -n 's/^## //p' Makefile
+	@group() { printf '\n%s\n' "$$1"; shift; \
+		for name; do sed -n "s/^## \(make $$name .*\)/  \1/p" Makefile; done; }; \
+	group "Try it" demo demo-down; \
+	group "While you work" venv check format lint types docs clean; \
+	group "What CI runs" test test-more proof test-jobs; \
+	group "One part in depth" test-mount test-readers test-agents test-console test-gateway \
+		test-libraries test-stores test-pythons test-kernels; \
+	group "Deployment" test-images test-hosts test-csi test-kubernetes; \
+	group "Long searches and speed" test-long simulate campaign soak bugs mutate bench; \
+	group "A release" lock csi-spec screenshot site dist
 
 ## make venv         create .venv and install the locked dependencies, checked by hash
 .PHONY: venv
@@ -125,7 +134,7 @@ test: lint
 test-more: venv
 	@$(BIN)/python -m pytest $(PARALLEL) --target test-more --times --durations 10
 
-# CI uses this seed. Raise it with each release and each large commit, and fix what it finds.
+# CI uses this seed. Raise it with each release, and fix what it finds.
 SEED ?= 5
 # The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
 MINUTES ?= 45

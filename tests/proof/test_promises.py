@@ -1,4 +1,4 @@
-"""Each promise and tier of docs/testing.md keeps a case in `make test`."""
+"""Each promise and tier of the manual keeps a case in `make test`."""
 
 import re
 from pathlib import Path
@@ -16,7 +16,8 @@ def section(page, heading):
 
 def rows(heading):
     """Return the first two cells of each row in the tables of a section."""
-    text = section("docs/testing.md", heading)
+    page = "docs/testing.md" if heading == "Tiers" else "docs/internals/promises.md"
+    text = section(page, heading)
     return re.findall(r"^\| (.+?) \| (.+?) \|.*\n(?!\|-)", text, re.MULTILINE)
 
 
