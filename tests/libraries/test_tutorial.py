@@ -1,4 +1,4 @@
-"""The tutorial on PyTorch works as it is written."""
+"""The tutorials work as they are written, also that on PyTorch."""
 
 import re
 
@@ -15,3 +15,12 @@ def test_a_killed_job_resumes_on_three_ranks():
     assert (first[0], second) == ("0", ("20", first[1]))
     losses = dict(re.findall(r"/(step-\d+), val_loss (\S+)", "".join(outputs)))
     assert min(losses, key=lambda step: float(losses[step])) in outputs[-2]
+
+
+@pytest.mark.fuse
+def test_the_tutorials_work_one_after_the_other_in_one_shell():
+    index = (ROOT / "docs/README.md").read_text(encoding="utf-8").partition("\n## Tutorials")[2]
+    pages = re.findall(r"(?m)^- \[.*\]\((tutorials/.*)\)", index)
+    assert len(pages) == len(list(ROOT.glob("docs/tutorials/*.md")))
+    text = "".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in pages)
+    compare(text, run_alone(text, 0))

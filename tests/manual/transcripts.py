@@ -75,18 +75,21 @@ def run_alone(text: str, uid: int = ALICE, python: str | Path = sys.executable) 
 
 def _preparation(text: str) -> str:
     """Return the commands that a page assumes to have run."""
+    tools = ""
     if "$ micromamba" in text:
         # MINIO_CI_CD lets it use any disk.
-        install = f"mkdir -p minio/bin; ln -s {program('minio')} minio/bin"
-        return f"export MINIO_CI_CD=1; micromamba() {{ {install}; }}\n"
+        install = f"mkdir -p ~/minio/bin; ln -s {program('minio')} ~/minio/bin"
+        tools += f"export MINIO_CI_CD=1; micromamba() {{ {install}; }}\n"
+    if "$ torchrun" in text:
+        clone = shlex.quote(str(ROOT))
+        tools += f"ln -s {clone}/docs {clone}/examples .; export GLOO_SOCKET_IFNAME=lo\n"
+    if tools:
+        return tools
     if "../tutorials/bucket.md):\n" in text:
         tutorial = (ROOT / "docs/tutorials/bucket.md").read_text(encoding="utf-8")
         first = script(tutorial.partition("\n## Import")[0]).replace(SEPARATOR, "''")
         client = f"PATH={program('minio-client').parent}:$PATH\n" if "$ mc " in text else ""
         return f"{client}{_preparation(tutorial)}{first}\n"
-    if "$ torchrun" in text:
-        clone = shlex.quote(str(ROOT))
-        return f"ln -s {clone}/docs {clone}/examples .; export GLOO_SOCKET_IFNAME=lo; nokv up\n"
     if "\n    nokv up --require-token" in text:
         return "nokv up --require-token\n"
     return "" if "$ nokv up" in text else "nokv up\n"
