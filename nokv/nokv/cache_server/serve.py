@@ -24,6 +24,7 @@ from nokv.monitoring.exposition import Exposition
 from nokv.monitoring.http import PROMETHEUS, Answer, HttpServer
 from nokv.objects.cache.passes import KEY_S, read_key, replace_key
 from nokv.objects.interface import ObjectStore
+from nokv.objects.retry import Outcomes
 from nokv.wire.address import cannot_listen, format_address, parse_address
 from nokv.wire.tls import certificate_expires_s, certificate_in
 
@@ -33,6 +34,7 @@ log = logging.getLogger("nokv.cache")
 async def serve(
     settings: Settings,
     store: ObjectStore,
+    outcomes: Outcomes,
     volume: str,
     metrics: str,
     on_ready: Callable[[str, str], None],
@@ -43,8 +45,9 @@ async def serve(
         ConfigError: a setting is wrong, or another cache uses the folder.
         Unavailable: nginx has ended, or its files were removed.
     """
-    filler = Filler(store, settings.folder, settings.size_bytes)
+    filler = Filler(store, outcomes, settings.folder, settings.size_bytes)
     async with AsyncExitStack() as stack:
+        stack.push_async_callback(filler.close)
         secrets = await _secrets(settings, store)
         folder = stack.enter_context(_locked(settings.folder))
         settings = settings._replace(listen=_free_address(settings.listen))

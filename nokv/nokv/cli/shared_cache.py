@@ -45,6 +45,7 @@ async def _serve(options: argparse.Namespace) -> int:
     from nokv.cache_server.nginx import Settings, find_nginx
     from nokv.cache_server.serve import serve
     from nokv.log_lines import line_handler
+    from nokv.objects.retry import Outcomes
     from nokv.objects.stores.open import as_reached, open_store
     from nokv.objects.volume_marker import await_volume
     from nokv.types.limits import BLOCK_BYTES
@@ -64,10 +65,11 @@ async def _serve(options: argparse.Namespace) -> int:
     with cancelled_by_signals():
         async with connect_to(options, options.timeout) as fs:
             volume = await fs.core.read_volume()
-        store = open_store(as_reached(volume), kms_key=volume.kms_key or "")
+        settings, outcomes = Settings(folder, *given), Outcomes()
+        store = open_store(as_reached(volume), outcomes=outcomes, kms_key=volume.kms_key or "")
         try:
             await await_volume(store, volume.volume, options.timeout)
-            await serve(Settings(folder, *given), store, volume.volume, options.metrics, ready)
+            await serve(settings, store, outcomes, volume.volume, options.metrics, ready)
         finally:
             await store.close()
     return 0

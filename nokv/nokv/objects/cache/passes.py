@@ -16,13 +16,15 @@ import os
 import time
 from typing import Final
 
-from nokv.errors import ObjectCorrupt
+from nokv.errors import ObjectCorrupt, ObjectStoreUnavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import CACHE_KEY_OBJECT
 
 KEY_BYTES: Final = 32
 KEY_S: Final = 5.0
 """How long signers and caches use the signing key before they read it again."""
+PATIENCE_S: Final = 1.0
+"""How long a pass waits for the bucket at first, if the last key can sign it instead."""
 
 
 async def read_key(store: ObjectStore) -> bytes:
@@ -44,17 +46,29 @@ class Passes:
         self._store = store
         self._life_s = life_s
         self._key, self._read_s = b"", -math.inf
+        self._patience_s = PATIENCE_S
         self._reading = asyncio.Lock()
 
     async def make(self, ticket_key: bytes) -> tuple[str, int]:
         """Return a pass for the tickets with this key, and its life in seconds."""
         async with self._reading:
             if time.monotonic() > self._read_s + KEY_S:
-                self._key, self._read_s = await read_key(self._store), time.monotonic()
+                await self._read()
         expiry = int(time.time()) + self._life_s
         mac = self._sign(f"pass {expiry} {ticket_key.hex()}").hex()
         hidden = bytes(a ^ b for a, b in zip(ticket_key, self._sign(f"mask {mac}"), strict=True))
         return f"{expiry} {mac} {hidden.hex()}", self._life_s
+
+    async def _read(self) -> None:
+        """Read the key. Keep the last one if the bucket is busy, because hits need no bucket."""
+        try:
+            async with asyncio.timeout(self._patience_s if self._key else None):
+                self._key, self._patience_s = await read_key(self._store), PATIENCE_S
+        except (TimeoutError, ObjectStoreUnavailable):
+            if not self._key:
+                raise
+            self._patience_s = min(2 * self._patience_s, 2 * KEY_S)  # the line may be slow
+        self._read_s = time.monotonic()
 
     def _sign(self, text: str) -> bytes:
         return hmac.digest(self._key, text.encode(), "sha256")

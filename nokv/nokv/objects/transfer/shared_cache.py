@@ -53,7 +53,10 @@ SKIP_S: Final = 30.0
 POLL_S: Final = 0.01
 POLL_MAX_S: Final = 0.2
 """The pauses of a request whose object the cache is fetching for another one."""
+FETCHING: Final = {HTTPStatus.TOO_EARLY, HTTPStatus.GATEWAY_TIMEOUT}
+"""The answers of a cache that waits for the bucket. The second one is that of 0.5.0."""
 
+REASON_BYTES_MAX: Final = 500
 HINT: Final = "see the output of nokv cache serve"
 REFUSED: Final = "it refuses the pass, so its key is new or a clock is wrong"
 DECLINED: Final[dict[int, tuple[type[NokvError], str]]] = {
@@ -193,22 +196,33 @@ class SharedCaches:
             await cancel_and_wait(request)
 
     async def _request(self, address: str, name: str, headers: dict[str, str]) -> Answer:
-        pause_s = POLL_S
-        async with asyncio.timeout(SLOW_S):
-            while True:
-                answer = await self._http.send("GET", f"https://{address}/{name}", headers)
-                self._answers[address] += 1
-                if answer.status != HTTPStatus.TOO_EARLY:
-                    return answer
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, POLL_MAX_S)
+        pause_s, reason = POLL_S, ""
+        try:
+            async with asyncio.timeout(SLOW_S):
+                while True:
+                    answer = await self._http.send("GET", f"https://{address}/{name}", headers)
+                    self._answers[address] += 1
+                    if answer.status not in FETCHING:
+                        return answer
+                    reason = _reason(answer) or reason
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, POLL_MAX_S)
+        except TimeoutError:
+            raise TimeoutError(reason) from None
+
+
+def _reason(answer: Answer) -> str:
+    """Return the bucket's error in an answer of the filler. The pages of nginx have no reason."""
+    if not answer.headers.get("content-type", "").startswith("text/plain"):
+        return ""
+    return bytes(answer.body[:REASON_BYTES_MAX]).decode(errors="replace")
 
 
 def _checked(answer: Answer, check: Check) -> Answer:
     if answer.status == HTTPStatus.PARTIAL_CONTENT:
         check(answer.body)
     elif answer.status not in DECLINED:
-        raise OSError(f"status {answer.status}")
+        raise OSError(_reason(answer) or f"status {answer.status}")
     return answer
 
 
