@@ -26,6 +26,8 @@ class CacheStats(Struct):
     misses: int
     error: str
     """Why the last write failed; empty if it succeeded."""
+    refused_bytes: int = 0
+    """The bytes for which it had no room."""
 
 
 class WriteBackStats(Struct):

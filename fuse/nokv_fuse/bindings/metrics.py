@@ -131,6 +131,7 @@ class Metrics:
             ("cache_hits", "Reads that the disk cache answered.", cache.hits),
             ("cache_hit_bytes", "Bytes of those reads.", cache.hit_bytes),
             ("cache_misses", "Reads that the disk cache could not answer.", cache.misses),
+            ("cache_refused_bytes", "Bytes for which it had no room.", cache.refused_bytes),
             ("shared_cache_hits", "Reads that a shared cache had.", shared.hits),
             ("shared_cache_hit_bytes", "Bytes of those reads.", shared.hit_bytes),
             ("shared_cache_misses", "Reads for which it fetched an object.", shared.misses),

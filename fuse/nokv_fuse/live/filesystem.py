@@ -65,7 +65,9 @@ class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, X
         if (disk := core.storage.disk) is not None:
             sizes = disk.folder.usage.used_bytes, disk.folder.usage.limit_bytes
             reads = disk.hits, disk.hit_bytes, disk.misses
-            cache = CacheStats(str(disk.folder.path), *sizes, *reads, disk.error)
+            cache = CacheStats(
+                str(disk.folder.path), *sizes, *reads, disk.error, disk.refused_bytes
+            )
         delegations, hits = None, 0
         if isinstance(requests, DelegatedRequests):
             delegations, hits = len(requests.delegations), requests.hits

@@ -66,6 +66,7 @@ class Counts(Struct, array_like=True):
     hits: int = 0
     hit_bytes: int = 0
     misses: int = 0
+    refused_bytes: int = 0
     attempts: int = 0
     failures: int = 0
     shared_hits: int = 0

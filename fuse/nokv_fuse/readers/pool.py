@@ -267,6 +267,7 @@ class Pool:
             cache.hits += counts.hits
             cache.hit_bytes += counts.hit_bytes
             cache.misses += counts.misses
+            cache.refused_bytes += counts.refused_bytes
             cache.error = max([cache.error, *(one.cache[1] for one in children)])
         return stats
 

@@ -198,9 +198,9 @@ class Worker:
         if self._timer is not None:
             self._timer.cancel()
         report, self._report, self._timer = self._report, Report(), None
-        reads = 0, 0, 0
+        reads = 0, 0, 0, 0
         if (disk := self._disk) is not None:
-            reads = disk.hits, disk.hit_bytes, disk.misses
+            reads = disk.hits, disk.hit_bytes, disk.misses, disk.refused_bytes
             report.cache = disk.folder.usage.used_bytes, disk.error
         store, shared = self._outcomes, self._shared_counts
         report.counts = Counts(

@@ -214,6 +214,8 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
     if (cache := now.cache) is not None:
         cached = f"{output.size(cache.used_bytes)} of {output.size(cache.limit_bytes)}, "
         cached += hits_text(cache.hits, cache.hit_bytes, cache.misses)
+        if cache.refused_bytes:
+            cached += f", no room for {output.size(cache.refused_bytes)}"
         cached += f"; {output.shown(cache.error)}" if cache.error else ""
     shared = "off"
     if (reads := now.shared_cache) is not None:

@@ -18,23 +18,26 @@ import struct
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Final
 
 from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NoSpace
+from nokv.objects.cache import refusals
 from nokv.objects.interface import Data
 from nokv.objects.layout import BLOCKS_PREFIX, DIGEST_BYTES, sums_of
 
 SIZE_DEFAULT: Final = 10 << 30
 KEEP_S: Final = 6 * 3600.0
-"""An object that was used within this time is not evicted for another, so scans do no harm."""
+"""An object that was used within this time is evicted only for bytes that are read repeatedly."""
 TOUCH_S: Final = 1800.0
 """A hit records the time of use if the recorded one is older than this."""
 SCAN_S: Final = 60.0
 """A full cache is searched for unused objects at most once in this time."""
+SEARCH_SHARE: Final = 50
+"""Searches that find too little for such bytes take at most this part of the time."""
 EVICTED_SHARE: Final = 16
 """A search frees up to this part of the cache."""
 OLDEST_MAX: Final = 200_000
@@ -48,6 +51,7 @@ PROGRESS_FILES: Final = 256
 PAGE_BYTES: Final = 4096
 
 ROOM: Final = "room"
+REFUSED: Final = "refused"
 _RECORD: Final = struct.Struct(">5Qd")
 _ENTRY: Final = re.compile(
     r"([0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}|foreign-[0-9a-f]{32})(-[0-9a-f]+)?"
@@ -176,6 +180,8 @@ class CacheFolder:
                 needed = min(needed, max(0, on_disk(object_bytes) - there))
             if needed > self._room(usage):
                 self._make_room(usage, needed, before_s)
+                if before_s is None and needed > max(0, self._room(usage)):
+                    self._make_room_if_repeated(usage, needed, entry, offset)
             if needed > max(0, self._room(usage)):
                 return False
             usage.used_bytes += needed
@@ -193,6 +199,19 @@ class CacheFolder:
             usage.hit_bytes += hit_bytes
             usage.misses += misses
         return usage
+
+    def record_uses(self, names: Iterable[str]) -> None:
+        """Record that objects were used now, if refused bytes compete with them.
+
+        Otherwise the coarse times that reads record are enough.
+        """
+        with suppress(OSError):
+            if not self._is_trusted or _is_touch_due(os.stat(REFUSED, dir_fd=self._fd)):
+                return
+            now_ns = time.time_ns()
+            for name in names:
+                with suppress(FileNotFoundError):
+                    os.utime(self._entry(name), ns=(now_ns, now_ns), dir_fd=self._fd)
 
     def measure(self) -> Usage:
         """Return the usage, with the exact size of the files. Raises as `write`."""
@@ -256,6 +275,15 @@ class CacheFolder:
                 len(oldest) < OLDEST_MAX or needed <= self._room(usage)
             ):
                 return
+
+    def _make_room_if_repeated(self, usage: Usage, needed: int, entry: str, offset: int) -> None:
+        """Evict for bytes that were refused before; see `refusals`."""
+        with suppress(OSError), self._opened(REFUSED, os.O_RDWR | os.O_CREAT) as fd:
+            if before_s := refusals.record(fd, entry, offset):
+                begun_s = time.monotonic()
+                self._make_room(usage, needed, before_s)
+                if self._room(usage) < max(needed, usage.limit_bytes // EVICTED_SHARE):
+                    refusals.pause(fd, SEARCH_SHARE * (time.monotonic() - begun_s))
 
     def _scan(self, usage: Usage) -> None:
         """Count the bytes again."""

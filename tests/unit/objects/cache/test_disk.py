@@ -27,7 +27,7 @@ from tests.unit.objects.bodies import VOLUME
 from tests.unit.objects.faults import FaultyStore
 
 from nokv.errors import ConfigError, DeadlineExceeded, NoSpace
-from nokv.objects.cache import disk, files_eviction
+from nokv.objects.cache import disk, files_eviction, refusals
 from nokv.objects.cache.disk import CacheSettings, DiskCache, find_cache
 from nokv.objects.cache.files_eviction import KEEP_S, CacheFolder
 from nokv.objects.layout import sums_of
@@ -206,6 +206,37 @@ async def unused_objects_make_room(w: World) -> None:
     async with w.client() as reader:
         assert await w.read(reader, range(2)) == 0
     assert [await w.epoch(new), await w.epoch(new), await w.epoch(range(2))] == [2, 0, 0]
+
+
+@case
+async def a_third_epoch_evicts_what_was_unused_since_the_first(w: World) -> None:
+    w.patch.setattr(files_eviction, "SEARCH_SHARE", 0)
+    old, kept, new = await w.add(3), await w.add(1), await w.add(2)
+    for _ in range(2):  # a hit does not protect them for long
+        await w.epoch(range(kept.stop), 4)
+    w.patch.setattr(refusals, "APART_S", 3600)
+    async with w.client() as reader:
+        assert [await w.read(reader, new) for _ in range(4)] == [2] * 4  # like the ranks of a job
+        assert cache_of(reader).refused_bytes == 8 * UNIT
+    w.patch.setattr(refusals, "APART_S", 0)
+    assert [await w.epoch(range(old.stop, new.stop)) for _ in range(3)] == [2, 2, 0]
+
+
+@case
+async def a_shuffled_dataset_does_not_evict_itself(w: World) -> None:
+    w.patch.setattr(files_eviction, "SEARCH_SHARE", 0)
+    w.patch.setattr(refusals, "APART_S", 0)
+    every = await w.add(8)
+    assert [await w.epoch(one, 4) for one in [every, every[::-1]] * 3] == [8, 4, 4, 4, 4, 4]
+
+
+@case
+async def a_search_in_vain_is_not_repeated_soon(w: World) -> None:
+    w.patch.setattr(files_eviction, "SEARCH_SHARE", 1e9)
+    w.patch.setattr(refusals, "APART_S", 0)
+    every = await w.add(3)
+    assert [await w.epoch(every, 2) for _ in range(3)] == [3, 1, 1]
+    assert [await w.epoch(every[2:]) for _ in range(4)] == [1] * 4
 
 
 @case
@@ -451,6 +482,7 @@ async def clearing_spares_other_files(w: World) -> None:
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     for name in ("SLOW_S", "QUEUE_S", "CLOSE_S"):
         monkeypatch.setattr(disk, name, 30)  # a busy machine is no slow disk
+    monkeypatch.setattr(refusals, "APART_S", 3600)
     found = World(tmp_path / "cache", monkeypatch)
     found.free_units(1 << 20)
     return found
@@ -482,6 +514,10 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "used objects remain": (CacheFolder, "_make_room", "- KEEP_S", ""),
     "unused objects leave": (CacheFolder, "_make_room", "time.time() - KEEP_S", "0"),
     "rare scans": (CacheFolder, "_make_room", "< SCAN_S", "< 0"),
+    "third refusal": (refusals, "record", "float(first_s)", "second_s"),
+    "refusals of one moment": (refusals, "record", "< APART_S", "< 0"),
+    "rare searches in vain": (refusals, "record", "< end_s", "< 0"),
+    "exact times of use": (CacheFolder, "record_uses", "in names", "in ()"),
     "oldest first": (CacheFolder, "_make_room", "nsmallest", "nlargest"),
     "hits count as use": (files_eviction, "_is_touch_due", "> TOUCH_S", "< 0"),
     "warming counts as use": (CacheFolder, "read", "touch or", ""),
@@ -616,3 +652,12 @@ def test_processes_that_are_killed_share_a_cache_that_is_damaged(world: World) -
             end(one)
     assert hits > 0
     assert world.units() <= 32 + 3  # a scan does not see the writes in progress
+
+
+def test_refusals_of_a_large_dataset_are_remembered_in_a_small_file(world: World) -> None:
+    world.patch.setattr(refusals, "APART_S", 0)
+    world.patch.setattr(refusals, "SLOTS", 8)
+    with (world.directory.parent / "refused").open("wb+") as file:
+        found = [[refusals.record(file.fileno(), "a", at) for at in range(2000)] for _ in range(3)]
+        assert [any(epoch) for epoch in found] == [False, False, True]
+        assert os.fstat(file.fileno()).st_size < 4096
