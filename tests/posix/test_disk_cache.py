@@ -68,7 +68,7 @@ def test_the_default_cache_keeps_what_is_read(space: Namespace, tmp_path: Path) 
         return json.loads(shell("nokv cache status --json"))
 
     mount, read = f"nokv mount $M --daemon --log {space.log}", "cmp /mnt/original $M/default/f"
-    write = "mkdir $M/default; seq 100000 | tee /mnt/original > $M/default/f"
+    write = "mkdir $M/default; seq 1000000 | tee /mnt/original > $M/default/f"
     shell(f"{mount} --cache-size 64MiB; {write}; nokv umount $M")
     shell(f"{mount} --cache-dir=; {read}; nokv umount $M")
     assert (status()["used_bytes"], status()["limit_bytes"]) == (0, 64 << 20)

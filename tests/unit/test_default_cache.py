@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -10,11 +11,13 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 from tests.unit.client.loopback import client
+from tests.unit.objects.cache.in_memory import keep_in_memory
 
 from nokv import default_cache
 from nokv.default_cache import find_default, is_default, is_suitable, use_default
 from nokv.mounts import Mounted
 from nokv.objects.cache import disk
+from nokv.types.limits import BLOCK_BYTES
 
 
 @pytest.fixture(autouse=True)
@@ -81,4 +84,20 @@ def test_it_stores_nothing_in_a_later_mount_and_never_waits(table, tmp_path, mon
         assert cache.error
         assert not (tmp_path / "cache").exists()
 
+    asyncio.run(test())
+
+
+def test_it_keeps_the_small_files_that_its_client_writes(monkeypatch) -> None:
+    async def test() -> None:
+        async with client(1) as (_, fs):
+            fs.core.config = dataclasses.replace(fs.core.config, cache_writes=True)
+            await use_default(fs.core, find_default(None))
+            cache = fs.core.storage.disk
+            for size in 50_000, BLOCK_BYTES, BLOCK_BYTES + 1:
+                await fs.write_bytes(f"/{size}", b"x" * size)
+                await cache.settle(60)
+                assert await fs.read_bytes(f"/{size}") == b"x" * size
+                assert bool(cache.misses) == (size > BLOCK_BYTES)
+
+    keep_in_memory(monkeypatch)
     asyncio.run(test())

@@ -85,7 +85,8 @@ class Uploader:
         parallel: maximum number of puts in flight.
         budget: limits the bytes in flight. Reads must have another budget (see `ByteBudget`).
         settle_s: see SETTLE_S_DEFAULT.
-        disk: the cache that gets a copy of each stored object.
+        disk: the cache that gets a copy of each stored object. The default cache gets only those
+            of small files, because a checkpoint would fill it.
     """
 
     def __init__(
@@ -173,6 +174,8 @@ class UploadAttempt:
         self._puts: set[asyncio.Task[None]] = set()
         """Puts in flight. No put starts after the attempt was given up."""
         self._given_up = False
+        self.is_small = False
+        """Whether the body that is being uploaded consists of the first block of a file."""
         self._discarding: asyncio.Task[tuple[str, ...]] | None = None
         """The running or finished deletion; set by `give_up`."""
 
@@ -289,8 +292,9 @@ class UploadAttempt:
     ) -> None:
         try:
             await self._uploader.store.put(name, data)
-            if self._uploader.disk is not None:  # a copy, because the source may reuse its buffer
-                await self._uploader.disk.put(name, len(data), 0, bytes(data))
+            disk = self._uploader.disk
+            if disk is not None and (self.is_small or not disk.is_default):
+                await disk.put(name, len(data), 0, bytes(data))  # the source may reuse its buffer
         finally:
             self._uploader.slots.release()
             try:
@@ -355,6 +359,7 @@ class _Body:
                 self._inline(data)
                 return self._result()
             held = 0  # `_store` releases it
+            self._attempt.is_small = last and not self._start
             if last:
                 put = await self._store(data, n_bytes)
                 if put is not None:
