@@ -149,6 +149,7 @@ def leaks(site):
     ]
     refused = [(name, own | one) for one in changes] + [(name, own, ("range", "bytes=0-9"))]
     refused += [(one, own) for one in ("cache.key", "volume.json", f"{name[:-1]}1")]
+    refused += [(one[0], one[1] | {"x-verify": "1"}, *one[2:]) for one in refused]
     found = []
     for request in own, own, own | {"x-refill": "1"}:
         found += [one for one in refused if site.get(*one)[0] not in (400, 403)]
@@ -164,6 +165,61 @@ def test_clients_fetch_each_object_once_and_tokens_get_only_their_bytes(site):
     assert not any(one.bypassed or one.failures for one in counts)
     assert site.fills() == OBJECTS + 1  # one refill
     until(lambda: cache.metric("hit_bytes_total") >= sum(one.hit_bytes for one in counts) > 0)
+
+
+def cut_files(site):
+    """Let each file share its checksums with bytes that a token may not read."""
+    for name, data in FILES.items():
+        site.admin.truncate(f"{site.top}/{name}", len(data) - 1)
+        site.files[name] = data[:-1]
+
+
+def test_a_cache_verifies_what_a_token_cannot(site):
+    cut_files(site)
+    cache, token = site.serve(), site.token()
+    assert site.connect().warm(site.top) == 0
+    until(lambda: len(cache.entries()) == OBJECTS)
+    with counting() as sent:
+        counts = site.read(token)
+    assert (counts.hit_bytes, counts.bypassed) == (sum(map(len, site.files.values())), 0)
+    assert (sent["GetObject"], site.fills()) == (0, OBJECTS)
+    until(lambda: cache.metric("hit_bytes_total") == counts.hit_bytes)
+    name, headers = site.request_for(site.connect(token=token), "01")
+    assert site.get(name, headers | {"x-verify": "1"})[1][:-8] == site.files["01"]
+    assert site.get(f"verify/{name}", headers)[0] == 404
+    for damage in lambda data: data[:-9] + bytes(9), lambda data: data[:999]:
+        for entry in cache.entries():
+            entry.write_bytes(damage(entry.read_bytes()))
+        counts = site.read(token)
+        assert (counts.refills > 0, counts.bypassed) == (True, 0)
+        until(lambda: not [*cache.folder.glob("objects/*/*/*.*")])
+
+
+@long
+def test_a_cache_that_cannot_verify_is_bypassed(site):
+    cut_files(site)
+    as_released = """
+from nokv.cache_server.nginx import _Template as T
+T.substitute = lambda *a, f=T.substitute: f(*a).replace("x_verify", "x_unknown")
+from nokv.cli.main import main
+main()"""
+    site.serve(nokv=[sys.executable, "-c", as_released])
+    assert site.read(site.token()).bypassed == len(FILES)
+
+
+@long
+def test_warm_fills_the_disk_for_a_token_and_counts_what_bypasses(site):
+    cut_files(site)
+    token, how = site.token(), {"cache_dir": site.folder / "disk"}
+    site.patch.setattr("nokv.objects.cache.disk.SLOW_S", 60)
+    site.patch.setattr("nokv.objects.cache.files_eviction.FREE_SHARE", 10_000)
+    assert site.connect(token=token, **how).warm(site.top) == 0
+    fs = site.connect(token=token, **how)
+    with counting() as sent:
+        assert {one: fs.read_bytes(f"{site.top}/{one}") for one in FILES} == site.files
+    assert (sent["GetObject"], sent["SignReads"]) == (0, 0)
+    site.patch.setattr("nokv.client.files.cache_warming.SPANS_MAX", 0)
+    assert fs.warm(f"{site.top}/01") == 1
 
 
 PLANTED = {

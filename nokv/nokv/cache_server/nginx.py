@@ -85,7 +85,7 @@ def _write(settings: Settings, name: str, **values: object) -> None:
 
 def _configure(settings: Settings) -> None:
     folder, files = settings.folder, min(FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-    for name in "cache.crt", "cache.key", "gate.sock", "nginx.pid":
+    for name in "cache.crt", "cache.key", "gate.sock", "inner.sock", "nginx.pid":
         (folder / name).unlink(missing_ok=True)
     (folder / "cache.crt").symlink_to(settings.cert.absolute())
     (folder / "cache.key").symlink_to(settings.key.absolute())

@@ -19,6 +19,7 @@ from aiohttp import web
 from nokv.cache_server import nginx
 from nokv.cache_server.filler import Filler
 from nokv.cache_server.nginx import Settings
+from nokv.cache_server.verifier import Verifier
 from nokv.errors import ConfigError, ObjectMissing, Unavailable
 from nokv.monitoring.exposition import Exposition
 from nokv.monitoring.http import PROMETHEUS, Answer, HttpServer
@@ -51,10 +52,13 @@ async def serve(
         secrets = await _secrets(settings, store)
         folder = stack.enter_context(_locked(settings.folder))
         settings = settings._replace(listen=_free_address(settings.listen))
-        await (runner := web.ServerRunner(web.Server(filler.answer), shutdown_timeout=1)).setup()
-        stack.push_async_callback(runner.cleanup)
-        # The path of a socket has at most 107 bytes.
-        await web.UnixSite(runner, f"/proc/self/fd/{folder}/filler.sock", backlog=4096).start()
+        sockets = f"/proc/self/fd/{folder}"  # the path of a socket has at most 107 bytes
+        verifier = Verifier(f"{sockets}/inner.sock")
+        stack.push_async_callback(verifier.close)
+        for name, answer in ("filler", filler.answer), ("verifier", verifier.answer):
+            await (runner := web.ServerRunner(web.Server(answer), shutdown_timeout=1)).setup()
+            stack.push_async_callback(runner.cleanup)
+            await web.UnixSite(runner, f"{sockets}/{name}.sock", backlog=4096).start()
         nginx.write_access(settings, volume, secrets[0])
         process = await stack.enter_async_context(nginx.running(settings))
         routes = {"/metrics": partial(_metrics, filler, settings)}

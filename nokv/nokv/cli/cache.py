@@ -54,7 +54,11 @@ async def _warm(fs: ReadHandle, options: argparse.Namespace) -> int:
         code = EXIT_FAILED
 
     with Bar("warm") as bar:
-        await fs.warm(options.paths, on_start=start, progress=bar.advance, onerror=skipped)
+        bypassing = await fs.warm(
+            options.paths, on_start=start, progress=bar.advance, onerror=skipped
+        )
+    if bypassing:
+        summary += f"; reads of {output.plural(bypassing, 'file')} can bypass it"
     print(summary)
     return code
 

@@ -665,11 +665,12 @@ class ReadHandle:
         on_start: OnStart | None = None,
         progress: Progress | None = None,
         onerror: OnError | None = None,
-    ) -> None:
+    ) -> int:
         """Fetch files or whole directories into the client's [caches](../guides/caches.md).
 
         The cache evicts its oldest contents to make room. Symbolic links in the directories are not
-        followed.
+        followed. Return the number of files whose reads can still
+        [bypass the caches](tokens.md#presigned-urls-and-proxying).
 
         Args:
             paths: a file or directory, or several.
@@ -684,7 +685,7 @@ class ReadHandle:
         """
         files = self._files_of(texts(paths), onerror)
         skip = partial(report_skipped, onerror=onerror)
-        await cache_warming.warm(self._core, files, self._locate, skip, on_start, progress)
+        return await cache_warming.warm(self._core, files, self._locate, skip, on_start, progress)
 
     async def _files_of(
         self, paths: list[str], onerror: OnError | None

@@ -21,6 +21,7 @@ from nokv.client.scratch import open_scratch, scratch_errors
 from nokv.errors import NokvError, NotFound, ObjectMissing, ObjectUnreadable, PermissionDenied
 from nokv.objects.cache.disk import no_cache
 from nokv.objects.cache.files_eviction import on_disk
+from nokv.objects.spans import SPANS_MAX, with_slots
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Chunks, Fetch, plan_read
 from nokv.progress import report_count
@@ -57,6 +58,8 @@ class Wanted:
         known = run("SELECT rowid, units FROM objects WHERE name = ?", (name,)).fetchone()
         new = "INSERT INTO objects VALUES (?, ?, 0)"
         row, units = known or (run(new, (name, encode_name(path))).lastrowid, 0)
+        if known is None and fetch.part.is_masked:
+            self.disk_bytes += on_disk(with_slots(found.length) - found.length)
         for ticket in fetch.tickets:
             run("INSERT OR IGNORE INTO tickets VALUES (?, ?)", (row, msgpack.encode(ticket)))
         if more := ((1 << fetch.end) - (1 << fetch.first)) & ~units:
@@ -103,21 +106,27 @@ async def warm(
     skip: Callable[[NokvError, str], None],
     on_start: Callable[[int, int], object] | None,
     progress: Callable[[int], None] | None,
-) -> None:
+) -> int:
     """Put files into the caches; see `ReadHandle.warm`."""
     disk, shared = core.storage.disk, await core.storage.shared_caches()
     if disk is None and shared is None:
         raise no_cache()
     limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes if disk else math.inf
     with scratch_errors(), closing(Wanted()) as wanted:
-        count = 0
+        count = bypassing = 0
         async for path, shard, chunks in _maps(core, files, locate, skip):
             count += 1
             report_count("listing files", count)
+            bypasses = False
             for index in chunks:
                 for fetch in plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES).fetches:
-                    if disk is not None or isinstance(fetch.object, StoredObject):
+                    if disk is None and isinstance(fetch.object, Piece):
+                        bypasses = True
+                    else:
+                        bypasses |= fetch.part.is_masked and len(fetch.part.spans) > SPANS_MAX
                         wanted.add(shard, fetch, str(path))
+            if bypasses:
+                bypassing += 1
             if wanted.disk_bytes > limit_bytes:
                 break
         if disk is not None:
@@ -127,6 +136,7 @@ async def warm(
         if on_start is not None:
             on_start(count, wanted.n_bytes)
         await _fetch(core, wanted, locate, skip, progress)
+    return bypassing
 
 
 async def _fetch(

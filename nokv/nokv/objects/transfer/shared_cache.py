@@ -34,6 +34,7 @@ from nokv.objects.cache.shared_settings import AUTHORITY_ENV, SharedCounts, Shar
 from nokv.objects.interface import Data, ObjectStore
 from nokv.objects.read_tickets import seal_range, shape_of
 from nokv.objects.s3.presigned_client import Answer, HttpClient
+from nokv.objects.spans import check_span
 from nokv.objects.transfer.read import Part
 from nokv.types.display import size
 from nokv.types.tokens import Ticket
@@ -59,6 +60,7 @@ FETCHING: Final = {HTTPStatus.TOO_EARLY, HTTPStatus.GATEWAY_TIMEOUT}
 REASON_BYTES_MAX: Final = 500
 HINT: Final = "see the output of nokv cache serve"
 REFUSED: Final = "it refuses the pass, so its key is new or a clock is wrong"
+TOO_OLD: Final = "it cannot verify parts of objects for a token; upgrade it"
 DECLINED: Final[dict[int, tuple[type[NokvError], str]]] = {
     HTTPStatus.FORBIDDEN: (Unavailable, REFUSED),
     HTTPStatus.NOT_FOUND: (ObjectMissing, "it cannot be read from the bucket"),
@@ -247,14 +249,44 @@ class SharedReads:
                 raise ObjectCorrupt(f"{name} is cut off")
             check(data)
 
-        counts, headers = self._caches.counts, await self._headers(part)
-        answer = await self._caches.get(name, headers, check_all) if headers else None
-        if answer is None or answer.status != HTTPStatus.PARTIAL_CONTENT:
-            if answer is not None and answer.status == HTTPStatus.FORBIDDEN:
-                self._due_s = min(self._due_s, time.monotonic() + KEY_S)
-                self._caches.failed(REFUSED)
-            counts.bypassed += 1
+        return self._counted(part, await self._ask(name, part, check_all, {}))
+
+    async def get_span(self, name: str, span: Part) -> Data | None:
+        """Return a span that a cache has verified, or None if the caller has to ask a node."""
+
+        def check(data: Data) -> None:
+            if len(data) != span.length:
+                check_span(name, span.offset, data[span.length :], data[: span.length])
+
+        answer = await self._ask(name, span, check, {"x-verify": "1"})
+        if answer is not None and len(answer.body) == span.length:  # 0.5.0 ignores the header
+            self._caches.failed(TOO_OLD)
+            answer = None
+        data = self._counted(span, answer)
+        return None if data is None else data[: span.length]
+
+    def count_bypass(self) -> None:
+        """Count a read that no cache has answered."""
+        self._caches.counts.bypassed += 1
+
+    async def _ask(
+        self, name: str, part: Part, check: Check, more: dict[str, str]
+    ) -> Answer | None:
+        """Return an answer with bytes that have passed the check, or None."""
+        headers = await self._headers(part)
+        answer = await self._caches.get(name, headers | more, check) if headers else None
+        if answer is None or answer.status == HTTPStatus.PARTIAL_CONTENT:
+            return answer
+        if answer.status == HTTPStatus.FORBIDDEN:
+            self._due_s = min(self._due_s, time.monotonic() + KEY_S)
+            self._caches.failed(REFUSED)
+        return None
+
+    def _counted(self, part: Part, answer: Answer | None) -> Data | None:
+        if answer is None:
+            self.count_bypass()
             return None
+        counts = self._caches.counts
         if answer.headers.get("x-cache") == "HIT":
             counts.hits += 1
             counts.hit_bytes += part.length

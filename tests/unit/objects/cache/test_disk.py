@@ -202,6 +202,7 @@ async def unused_objects_make_room(w: World) -> None:
     w.age()
     new = await w.add(2)
     assert [await w.epoch(new), await w.epoch(new)] == [2, 2]  # it was searched just now
+    (w.folder / "refused").unlink()  # so that hits record only coarse times
     w.patch.setattr(files_eviction, "SCAN_S", 0)
     async with w.client() as reader:
         assert await w.read(reader, range(2)) == 0
