@@ -37,6 +37,7 @@ from nokv.cli.mount.run_decisions import (
 )
 from nokv.cli.mount.run_rewind import rewind_copy
 from nokv.cli.mount.run_sandbox import GRANTS, add_sandbox
+from nokv.cli.mount.run_view import view_copy
 from nokv.cli.mount_paths import find
 from nokv.cli.namespace import merge
 from nokv.cli.paths import CHANGE
@@ -51,7 +52,8 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     set_examples(
         parser,
         "[OPTIONS] [-- COMMAND ...]",
-        ("--name fix -- COMMAND", "work in a private copy of this directory"),
+        ("--branch fix -- COMMAND", "work on a new branch in a copy of this checkout, or go on"),
+        ("--name fix -- COMMAND", "work in a private copy of this directory as it is"),
         ("--sandbox -- COMMAND", "also confine the command to its copy"),
         ("--diff fix --patch", "review the changes"),
         ("--rewind fix 3", "bring the copy back to an earlier state"),
@@ -85,6 +87,10 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     what.add_argument(
         "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
     )
+    what.add_argument(
+        "--view", type=filled, metavar="NAME",
+        help="show a copy to your editor in the directory of --path, read-only and without .git",
+    )  # fmt: skip
     what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
     what.add_argument(
         "--fetch", type=filled, metavar="NAME",
@@ -185,6 +191,11 @@ def _run(options: argparse.Namespace) -> int:
         raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
     mount_paths.await_mount(options)
+    if options.view:
+        _refuse_command(options)
+        unused = ("sandbox", "write_back", "on", *GRANTS, *run_checkout.OPTIONS)
+        _refuse_options(options, unused, "needs a command to run")
+        return view_copy(options)
     for is_chosen, decision in (
         (options.list, list_copies),
         (options.diff, diff_copy),
@@ -218,6 +229,11 @@ def _run(options: argparse.Namespace) -> int:
     except UsageError as error:  # a path in the namespace would not help
         error.hint = "the command starts there: first enter a live directory, as with `cd .`"
         raise
+    if options.branch and (options.here or options.original):
+        hint = "leave it out, and let the command create a branch: git switch -c NAME"
+        raise UsageError("--branch needs a git checkout on a local disk", hint=hint)
+    if options.resume or options.shell:
+        _refuse_options(options, ("branch",), "continues its copy without --resume and --shell")
     if options.resume:
         _refuse_options(options, ("name", "at"), "is for a new copy, not for --resume")
     if options.shell:
