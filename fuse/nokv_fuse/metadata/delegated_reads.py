@@ -52,6 +52,7 @@ from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.metadata.delegations import Delegations, Grant
 from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS, DirectoryCache, entry_of
+from nokv_fuse.metadata.first_listings import FirstListings
 from nokv_fuse.metadata.held_directories import INODE, HeldDirectories
 from nokv_fuse.metadata.listing import read_pages
 from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
@@ -95,6 +96,7 @@ class DelegatedRequests(Requests):
         self._nodes = nodes
         self._directories = directories
         self._tasks: set[asyncio.Task[object]] = set()
+        self._listings = FirstListings()
         self._poller: asyncio.Task[None] | None = None
         self._resumed = asyncio.Event()
         """Set when the first poll after a pause has ended."""
@@ -167,8 +169,8 @@ class DelegatedRequests(Requests):
 
     # ------------------------------------------------------------ getting directories
 
-    def _missed(self, attr: Attr | At, weight: int = 1) -> None:
-        """Count a read about a directory that memory could not answer."""
+    def _missed(self, attr: Attr | At, weight: int = 1, *, opens: bool = False) -> None:
+        """Count a read about a directory that memory could not answer. `opens`: it got a map."""
         at, node = At(attr.view, attr.inode), self._nodes.of(attr)
         if node is None or shard_of(at.view, at.inode) or len(self._tasks) >= TASKS_MAX:
             return
@@ -180,7 +182,25 @@ class DelegatedRequests(Requests):
             grant.missed += weight
             self._load_if_worth(grant)
         elif path is not None and self.delegations.missed(at, weight, boot_ns()):
-            self._start(self._ask(self.delegations.begin(at, path)))
+            was_empty = not self._listings.postponed
+            if opens or not self._listings.postpone(at, boot_ns()):
+                self._start(self._ask(self.delegations.begin(at, path)))
+            elif was_empty:
+                self._start(self._ask_after_walk())
+
+    async def _ask_after_walk(self) -> None:
+        """Ask for the postponed directories, one at a time."""
+        listings, delegations, waited_ns = self._listings, self.delegations, 0
+        while listings.postponed:
+            while (until_ns := listings.until_ns) != waited_ns:
+                await asyncio.sleep((until_ns - boot_ns()) / 1e9)
+                waited_ns = until_ns
+            node = self._nodes.of(at := next(iter(listings.postponed)))
+            path = node and (at if node.is_top else self._nodes.path(node))
+            if path and not delegations.get(at) and not delegations.is_quiet(at, boot_ns()):
+                with suppress(OSError):
+                    await self._ask(delegations.begin(at, path))
+            del listings.postponed[at]
 
     async def _ask(self, grant: Grant) -> None:
         delegations, at = self.delegations, grant.at
@@ -335,7 +355,7 @@ class DelegatedRequests(Requests):
             if access and access & os.R_OK and (body := self._open(grant, attr)) is not None:
                 self.hits += 1
                 return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
-        sent = self._held.tick
+        sent, body = self._held.tick, None
         try:
             reply, body = await super().look_up(
                 directory, name, path, caller, with_map=with_map, lease=lease
@@ -346,7 +366,7 @@ class DelegatedRequests(Requests):
             raise
         finally:
             if not directory.path:
-                self._missed(directory)
+                self._missed(directory, opens=body is not None)
         self._keep_reply(grant, name, reply, sent)
         if reply.attr.mode >> 12 == DIRECTORY:
             self._missed(reply.attr)
@@ -430,6 +450,8 @@ class DelegatedRequests(Requests):
             more, after = start + len(names) < len(order), names[-1] if names else request.after
             return DirPage(tuple(entries), more, grant.attr, after)
         page = await super().read(request, DirPage, caller)
+        if not request.after:
+            self._listings.listed(At(page.directory.view, page.directory.inode), boot_ns())
         self._missed(page.directory, 1 + len(page.entries) // 4)
         return page
 
