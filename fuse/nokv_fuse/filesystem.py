@@ -252,6 +252,18 @@ class Filesystem(Protocol):
         """Raise the error of `getxattr` if it is known without waiting."""
         return
 
+    def opendir_at_once(self, who: Who, node: int) -> Opened | None:
+        """Try `opendir`. `releasedir_at_once` must be able to undo it."""
+        return None
+
+    def releasedir_at_once(self, handle: int) -> bool:
+        """Try `releasedir`."""
+        return False
+
+    def open_at_once(self, who: Who, node: int, flags: int) -> Opened | None:
+        """Try `open`. `release_at_once` must be able to undo it."""
+        return None
+
     def readdir_at_once(self, handle: int, cookie: int, *, plus: bool) -> Iterator[Listed] | None:
         """Try `readdir`."""
         return None

@@ -456,6 +456,20 @@ def _readlink_at_once(fs: Filesystem, _: Who, node: int, __: protocol.Nothing) -
     return fs.readlink_at_once(node)
 
 
+def _open_at_once(fs: Filesystem, who: Who, node: int, args: protocol.Open) -> Answer | None:
+    opened = fs.open_at_once(who, node, args.flags)
+    return None if opened is None else _opened(opened)
+
+
+def _opendir_at_once(fs: Filesystem, who: Who, node: int, _: protocol.Open) -> Answer | None:
+    opened = fs.opendir_at_once(who, node)
+    return None if opened is None else _opened(opened)
+
+
+def _releasedir_at_once(fs: Filesystem, _: Who, __: int, args: protocol.Release) -> bytes | None:
+    return b"" if fs.releasedir_at_once(args.handle) else None
+
+
 def _readdir_at_once(
     fs: Filesystem, _: Who, node: int, args: protocol.Read, *, plus: bool
 ) -> Answer | None:
@@ -509,6 +523,9 @@ AtOnce = Callable[[Filesystem, Who, int, Any], Data | Answer | None]
 AT_ONCE: Final[dict[int, AtOnce]] = {
     Opcode.LOOKUP: _lookup_at_once,
     Opcode.READLINK: _readlink_at_once,
+    Opcode.OPEN: _open_at_once,
+    Opcode.OPENDIR: _opendir_at_once,
+    Opcode.RELEASEDIR: _releasedir_at_once,
     Opcode.READDIR: partial(_readdir_at_once, plus=False),
     Opcode.READDIRPLUS: partial(_readdir_at_once, plus=True),
     Opcode.LSEEK: _lseek_at_once,

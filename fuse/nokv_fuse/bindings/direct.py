@@ -250,15 +250,19 @@ class Binding:
         """Answer a request that needs no waiting. Return False if it does."""
         begun_s, code = time.monotonic(), 0
         try:
-            data = AT_ONCE[header.opcode](self._fs, who, header.node, arguments)
+            result = AT_ONCE[header.opcode](self._fs, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
-            data, code = b"", errno_of(error, header)
-        if data is None:
+            result, code = b"", errno_of(error, header)
+        if result is None:
             return False
-        nodes, data = (data.nodes, data.data) if isinstance(data, Answer) else ((), data)
-        if not self._reply(header.unique, data, code):
-            for node in nodes:
+        data = result.data if isinstance(result, Answer) else result
+        if not self._reply(header.unique, data, code) and isinstance(result, Answer):
+            for node in result.nodes:
                 self._fs.forget(node, 1)
+            if result.handle is not None and header.opcode == Opcode.OPENDIR:
+                self._fs.releasedir_at_once(result.handle)
+            elif result.handle is not None:
+                self._fs.release_at_once(result.handle)
         self.metrics.count(header.opcode, begun_s, data, code)
         return True
 

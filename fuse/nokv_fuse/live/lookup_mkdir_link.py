@@ -68,15 +68,28 @@ class Names(Attributes):
         return replace(entry, valid_s=0.0)
 
     def lookup_at_once(self, who: Who, parent: int, name: bytes) -> Entry | None:
-        """Return what `lookup` would for a file in a scan, or None if that has to wait."""
+        """Return what `lookup` would for a known file, or None if that has to wait."""
         directory, node = self.nodes.get(parent), self.nodes.named(parent, name)
         if node is None or node.is_directory:
             return None
         found = self.lookups.on_page(who, directory, name)
-        if found is None or not node.is_of(found.attr) or found.attr.version != node.given:
+        if found is None:
+            return self._file_at_once(who, directory, name, node)
+        if not node.is_of(found.attr) or found.attr.version != node.given:
             return None
         directory.is_searched = True
         return self.entries.named(found.attr, parent, name, found.hole_bytes)
+
+    def _file_at_once(self, who: Who, directory: Node, name: bytes, node: Node) -> Entry | None:
+        """Look up a file in a delegated directory, and keep it for its OPEN."""
+        caller, sent_ns = self.permissions.caller(who, directory), time.monotonic_ns()
+        if (found := self.lookups.file_at_once(who, caller, directory, name, node)) is None:
+            return None
+        directory.is_searched = True
+        self.reservations.looking_up(who.pid)
+        entry = self.entries.looked_up(found, directory.id, name, sent_ns)
+        self.lookups.keep(who, self.nodes.get(entry.node), found)
+        return entry
 
     async def _private_copy(self, parent: int, name: bytes) -> Entry:
         """Return the directory that is shown instead of the original."""

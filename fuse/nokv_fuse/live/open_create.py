@@ -15,7 +15,7 @@ from nokv_fuse.files.file import File
 from nokv_fuse.live.fsync_close import Closing
 from nokv_fuse.live.lookup_mkdir_link import Names
 from nokv_fuse.live.permissions import check_flags
-from nokv_fuse.metadata.cache import Found
+from nokv_fuse.metadata.cache import Found, NodeState
 from nokv_fuse.metadata.lookup import OPEN_S
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import ACL_BITS, Entry, Opened, Who
@@ -45,12 +45,40 @@ class Opening(Names, Closing):
             self.lookups.call_ended(who.pid)  # so that its remaining names are checked
             return await self._open(who, node, flags)
 
+    def open_at_once(self, who: Who, node: int, flags: int) -> Opened | None:
+        """Do `open` for the only reader of a file, if its LOOKUP has got the map and the rights."""
+        if flags & (os.O_ACCMODE | os.O_TRUNC) != os.O_RDONLY or node in self.table.files:
+            return None
+        known = self.nodes.get(node)
+        found = self.cache.found(who, known)
+        if found is None or found.body is None or found.body.attr.version != known.version:
+            return None
+        may_read = not who.uid or (found.access or 0) & os.R_OK
+        if known.is_retired or not may_read or not self.lookups.is_plain(who.pid, known):
+            return None
+        self.lookups.take(who, known)
+        file = self.table.adopt(known, found.body)
+        self._outdate_attributes(file, self._looked_up(known))
+        return self.table.open(file, flags, writes=False)
+
+    def _looked_up(self, node: Node) -> NodeState:
+        return self.cache.ask(node, time.monotonic_ns() - int(OPEN_S * 1e9))
+
+    def _outdate_attributes(self, file: File, asked: NodeState) -> None:
+        """Drop the kernel's attributes if it would stop at an old size, or show no holes."""
+        attr, node = file.contents.attr, asked.node
+        is_sparse = file.contents.stored_bytes < file.contents.size
+        if is_sparse or not self.cache.kernel_has(node, attr, time.monotonic_ns()):
+            if attr.version >= node.version:
+                self.cache.keep(asked, attr)  # the kernel asks for them next
+            self.kernel.forget_attributes(node.id)
+
     async def _open(self, who: Who, node: int, flags: int) -> Opened:
         writes, truncates = flags & os.O_ACCMODE != os.O_RDONLY, flags & os.O_TRUNC
         if writes or truncates:
             self.tree.need_writable()
         found = self.nodes.get(node)
-        asked = self.cache.ask(found, time.monotonic_ns() - int(OPEN_S * 1e9))  # by its LOOKUP
+        asked = self._looked_up(found)
         is_retry = self.lookups.is_retrying(who.pid) or self.reservations.is_own(who.pid, node)
         file, known = await self._find_file(who, found, flags, is_retry=is_retry)
         # A late reply about a removed file also retires its node, as if it had left the trash.
@@ -60,13 +88,7 @@ class Opening(Names, Closing):
         if is_retired and (writes or truncates or not is_retry or not who.pid):
             raise self.lookups.stale(who.pid)
         self.table.check_not_running(node, flags)
-        attr = file.contents.attr
-        is_sparse = file.contents.stored_bytes < file.contents.size
-        # The kernel would read no further than the old size, and show no holes.
-        if is_sparse or not self.cache.kernel_has(found, attr, time.monotonic_ns()):
-            if attr.version >= found.version:
-                self.cache.keep(asked, attr)  # the kernel asks for them next
-            self.kernel.forget_attributes(node)
+        self._outdate_attributes(file, asked)
         opened = self.table.open(file, flags, writes=writes)
         try:
             if truncates:

@@ -35,6 +35,12 @@ class Directories(Context):
                 await self.permissions.check(who, found, os.R_OK)
         return self.add_listing(listing)
 
+    def opendir_at_once(self, who: Who, node: int) -> Opened | None:
+        """Do `opendir` if the directory is delegated, and memory has its names."""
+        found = self.nodes.get(node)
+        listing = self.lookups.directory_at_once(who, self.permissions.caller(who, found), found)
+        return None if listing is None else self.add_listing(listing)
+
     def add_listing(self, listing: Listing) -> Opened:
         """Return the handle of a directory that was opened."""
         listing.node.is_searched = False
@@ -78,9 +84,14 @@ class Directories(Context):
             yield Listed(name, position, ino, one.file_type, entry)
 
     async def releasedir(self, handle: int) -> None:
+        """Close a directory."""
+        self.releasedir_at_once(handle)
+
+    def releasedir_at_once(self, handle: int) -> bool:
         """Close a directory, unless a process has done so right before it crashed."""
         if (listing := self.listings.pop(handle, None)) is not None:
             self.nodes.touch(listing)
+        return True
 
 
 def dots(directory: Node, cookie: int, snapshot: int) -> Iterator[Listed]:

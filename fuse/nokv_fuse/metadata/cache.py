@@ -307,10 +307,14 @@ class Cache:
         """Note an OPEN, and return what its lookup found, unless this mount has published since."""
         node.unopened = 0
         self._scans.pop(who, None)
+        return None if self.found(who, node) is None else self.drop_found(who.pid)
+
+    def found(self, who: Who, node: Node) -> Found | None:
+        """Return what `take_found` would."""
         finder, found = self._found.get(who.pid, (None, None))
         if found is None or finder != who or not node.is_current(found.attr):
             return None
-        return self.drop_found(who.pid)
+        return found
 
     def drop_found(self, thread: int) -> Found:
         """Forget the file that a thread has looked up, and return it."""

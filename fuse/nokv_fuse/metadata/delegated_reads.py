@@ -313,6 +313,14 @@ class DelegatedRequests(Requests):
         """Return the delegation of a directory, if memory may answer this caller now."""
         if self.delegations.granted(at) is None or not (self._may_answer() or await self._resume()):
             return None
+        return self._permitted(at, caller, mask)
+
+    def _usable_at_once(self, at: At, caller: Caller, mask: int) -> Grant | None:
+        """Do `_usable` if the lease is valid. Otherwise the slow path counts the use."""
+        grant = self._permitted(at, caller, mask) if self.delegations.is_leased(boot_ns()) else None
+        return grant if grant is not None and self._may_answer() else None
+
+    def _permitted(self, at: At, caller: Caller, mask: int) -> Grant | None:
         grant = self._held.settled(at)
         is_open = grant and grant.attr and (access_of(grant.attr, caller) or 0) & mask == mask
         return grant if is_open else None
@@ -330,6 +338,30 @@ class DelegatedRequests(Requests):
         view = None if chunks is None else BodyView(max(grant.since, attr.version), attr, chunks)
         return view and open_known(self.core, self.options, view)
 
+    def _open_as(
+        self, grant: Grant, known: AttrReply, caller: Caller
+    ) -> tuple[AttrReply, OpenBody] | None:
+        attr, access = known.attr, access_of(known.attr, caller)
+        if access and access & os.R_OK and (body := self._open(grant, attr)) is not None:
+            self.hits += 1
+            return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
+        return None
+
+    def file_at_once(
+        self, directory: At, name: bytes, path: At | None, caller: Caller
+    ) -> tuple[AttrReply, OpenBody] | None:
+        """Return what `look_up` would for a file with its map, if memory has that."""
+        grant = self._usable_at_once(directory, caller, os.X_OK)
+        if grant is None or path not in (None, grant.path):
+            return None
+        try:
+            known = self._held.named(grant.at, name)
+        except NotFound:
+            return None
+        if known is None or known.attr.mode >> 12 != _REGULAR:
+            return None
+        return self._open_as(grant, known, caller)
+
     async def look_up(
         self,
         directory: At,
@@ -345,16 +377,15 @@ class DelegatedRequests(Requests):
         if grant is not None and path not in (None, grant.path):
             grant = None
         if grant is not None and (known := self._named(grant, name)) is not None:
-            attr, access = known.attr, access_of(known.attr, caller)
+            attr = known.attr
             if attr.mode >> 12 == DIRECTORY and self.core.router.format >= NAME_LEASES_FORMAT:
                 is_leased = self.delegations.lease_name(grant.at, name, boot_ns())
                 known = replace(known, is_leased=is_leased)
             if not with_map or attr.mode >> 12 != _REGULAR:
                 self.hits += 1
                 return known, None
-            if access and access & os.R_OK and (body := self._open(grant, attr)) is not None:
-                self.hits += 1
-                return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
+            if (opened := self._open_as(grant, known, caller)) is not None:
+                return opened
         sent, body = self._held.tick, None
         try:
             reply, body = await super().look_up(
@@ -439,9 +470,12 @@ class DelegatedRequests(Requests):
             return cast("T", await self._read_link(request, caller))
         return await super().read(request, kind, caller)
 
-    async def _read_dir(self, request: ReadDir, caller: Caller) -> DirPage:
+    def page_at_once(self, request: ReadDir, caller: Caller) -> DirPage | None:
+        """Return what `read` would, if memory has that."""
+        return self._page(self._usable_at_once(request.at, caller, os.R_OK), request)
+
+    def _page(self, grant: Grant | None, request: ReadDir) -> DirPage | None:
         """Return a page. The times and counts of its `directory` may be outdated."""
-        grant = await self._usable(request.at, caller, os.R_OK)
         if grant and grant.attr and (order := self._held.order(grant.at)) is not None:
             self.hits += 1
             start = bisect_right(order, request.after)
@@ -449,6 +483,11 @@ class DelegatedRequests(Requests):
             entries = [self._held.listed(grant.at, name, plus=request.plus) for name in names]
             more, after = start + len(names) < len(order), names[-1] if names else request.after
             return DirPage(tuple(entries), more, grant.attr, after)
+        return None
+
+    async def _read_dir(self, request: ReadDir, caller: Caller) -> DirPage:
+        if page := self._page(await self._usable(request.at, caller, os.R_OK), request):
+            return page
         page = await super().read(request, DirPage, caller)
         if not request.after:
             self._listings.listed(At(page.directory.view, page.directory.inode), boot_ns())

@@ -124,6 +124,10 @@ class Delegations:
         self._busy_until_ns = max(earned_ns, now_ns + NAME_LEASE_NS + LATE_NS)
         return now_ns < self._lease_until_ns
 
+    def is_leased(self, now_ns: int) -> bool:
+        """Return what `has_lease` would, without counting a use."""
+        return now_ns < self._lease_until_ns
+
     def lease_name(self, directory: At, name: bytes, now_ns: int) -> bool:
         """Return whether the kernel may keep a name. After a recall, `poll` reports it."""
         self._end_names(now_ns)

@@ -75,6 +75,14 @@ class Listing:
         self._last = await self._read(at, b"", FIRST, plus=True, caller=caller)
         return self._last.page
 
+    def begin_at_once(self, at: At, caller: Caller) -> DirPage | None:
+        """Do `begin` if that needs no request."""
+        page = self._requests.page_at_once(ReadDir(at, b"", FIRST, plus=True), caller)
+        if page is not None:
+            commands, now_ns = self._requests.commands, time.monotonic_ns()
+            self._last = _Page(b"", page, plus=True, commands=commands, read_ns=now_ns)
+        return page
+
     @property
     def ctime_ns(self) -> int:
         """That of the directory when the last entries were read."""

@@ -182,6 +182,31 @@ class Lookups:
         cache.advance(scan, directory, name, now_ns)
         return found
 
+    def is_plain(self, thread: int, *nodes: Node) -> bool:
+        """Return whether a call repeats no other one, and no move may have misled it."""
+        return not (
+            self.is_retrying(thread) or self.is_repeating(thread) or self.moves.above(*nodes)
+        )
+
+    def file_at_once(
+        self, who: Who, caller: Caller, directory: Node, name: bytes, node: Node
+    ) -> Found | None:
+        """Do `look_up` for a closed file that has not changed, if memory has it and its map."""
+        if node.id in self._open_files or node.is_retired or who.pid in self._retries:
+            return None
+        if not (self.is_plain(who.pid, directory, node) and self._will_open(who, directory, name)):
+            return None
+        known = self._requests.file_at_once(directory.at, name, self.moves.path(directory), caller)
+        if known is None:
+            return None
+        reply, body = known
+        if not node.is_of(reply.attr) or reply.attr.version != node.version:
+            body.close()
+            return None
+        self.doubted.pop(who.pid, None)
+        self._cache.drop_page(who)
+        return Found(reply.attr, reply.hole_bytes, body, reply.access)
+
     async def _check_absent(self, who: Who, caller: Caller, directory: Node, name: bytes) -> None:
         """Raise Stale if a moved directory lacks a name that the one at its old path has."""
         if any(one.is_displaced and self.has_name(one) for one in self.moves.above(directory)):
@@ -271,11 +296,8 @@ class Lookups:
             Stale: a name leads elsewhere. The kernel has to look it up again.
         """
         await self._check_moves(who.pid, node)
-        if (found := self._cache.take_found(who, node)) is not None:
-            self._timers.pop(who.pid).cancel()
-            self.call_ended(who.pid)
+        if (found := self.take(who, node)) is not None:
             return found
-        self.call_ended(who.pid)
         names = [] if is_retry else self._names(node)
         if who.uid and len(names) == 1 and (found := await self._open_as(caller, node, names[0])):
             return found
@@ -283,6 +305,13 @@ class Lookups:
         if body is None and not is_open and not is_retry:
             raise self.stale(who.pid)
         return None if body is None else Found(body.attr, body=body)
+
+    def take(self, who: Who, node: Node) -> Found | None:
+        """Note an OPEN, and return the file that `keep` has kept for it."""
+        if (found := self._cache.take_found(who, node)) is not None:
+            self._timers.pop(who.pid).cancel()
+        self.call_ended(who.pid)
+        return found
 
     async def _open_as(self, caller: Caller, node: Node, at: At) -> Found | None:
         """Open a file with a lookup, which also returns the permissions of an ordinary user.
@@ -340,6 +369,19 @@ class Lookups:
         if (access_of(page.directory, caller) or 0) & os.X_OK:
             self._cache.opened(who, asked, page, commands)
         return listing, is_allowed
+
+    def directory_at_once(self, who: Who, caller: Caller, node: Node) -> Listing | None:
+        """Do `open_directory` if memory has the names, and the caller may list them."""
+        if not self.is_plain(who.pid, node) or not (names := self._names(node)):
+            return None
+        listing, asked = Listing(self._requests, node), self._cache.ask(node, time.monotonic_ns())
+        page = listing.begin_at_once(names[0], caller)
+        if page is None or not node.is_of(page.directory):
+            return None
+        self.call_ended(who.pid)
+        if (access_of(page.directory, caller) or 0) & os.X_OK:
+            self._cache.opened(who, asked, page, self._requests.commands)
+        return listing
 
     async def read_link(self, who: Who, caller: Caller, node: Node) -> bytes:
         """Return the target of a symbolic link. Raises as `open`."""

@@ -197,6 +197,9 @@ class SnapshotFilesystem(LiveFilesystem):
 
     # ------------------------------------------------------------ files
 
+    def open_at_once(self, who: Who, node: int, flags: int) -> None:
+        """Leave each file to `open`."""
+
     async def open(self, who: Who, node: int, flags: int) -> Opened:
         """Open a file, for a kernel that cannot skip it."""
         del who

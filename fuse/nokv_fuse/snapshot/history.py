@@ -94,6 +94,9 @@ class HistoryFilesystem(LiveFilesystem):
         del plus
         return await super().readdir(handle, cookie, plus=False, limit=limit)
 
+    def open_at_once(self, who: Who, node: int, flags: int) -> None:
+        """Leave each file to `open`."""
+
     async def open(self, who: Who, node: int, flags: int) -> Opened:
         """Open a file, and keep its time from ending."""
         opened = await super().open(who, node, flags)

@@ -78,9 +78,9 @@ BUGS: dict[str, Edit] = {
     ),
     "an open leaves old attributes in the kernel": Edit(
         "https://github.com/juicedata/juicefs/issues/6323",
-        Opening._open,
-        "self.kernel.forget_attributes(node)\n        opened",
-        "pass\n        opened",
+        Opening._outdate_attributes,
+        "self.kernel.forget_attributes(node.id)",
+        "pass",
     ),
     # Syncs
     "a close does not wait for a publish that has begun": Edit(

@@ -493,7 +493,7 @@ RULES = {
     "places need a lease": Rule(R.holds, " and self._may_answer()", "", NO_LEASE),
     "search needs x": Rule(R.look_up, "os.X_OK", "0", test_permissions),
     "listing needs r": Rule(R._read_dir, "os.R_OK", "0", test_permissions),
-    "opening needs r": Rule(R.look_up, "access & os.R_OK", "True", test_permissions),
+    "opening needs r": Rule(R._open_as, "access & os.R_OK", "True", test_permissions),
     "owner's bits": Rule(values.access_of, "caller.uid == attr.uid", "False", test_permissions),
     "further groups": Rule(values.access_of, "*caller.groups", "", test_permissions),
     "ACLs": Rule(values.access_of, "attr.acls &", "0 &", test_permissions),
