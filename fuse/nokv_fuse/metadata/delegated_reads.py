@@ -169,8 +169,8 @@ class DelegatedRequests(Requests):
 
     # ------------------------------------------------------------ getting directories
 
-    def _missed(self, attr: Attr | At, weight: int = 1, *, opens: bool = False) -> None:
-        """Count a read about a directory that memory could not answer. `opens`: it got a map."""
+    def _missed(self, attr: Attr | At, weight: int = 1) -> None:
+        """Count a read about a directory that memory could not answer."""
         at, node = At(attr.view, attr.inode), self._nodes.of(attr)
         if node is None or shard_of(at.view, at.inode) or len(self._tasks) >= TASKS_MAX:
             return
@@ -183,10 +183,14 @@ class DelegatedRequests(Requests):
             self._load_if_worth(grant)
         elif path is not None and self.delegations.missed(at, weight, boot_ns()):
             was_empty = not self._listings.postponed
-            if opens or not self._listings.postpone(at, boot_ns()):
+            if not self._listings.postpone(at, boot_ns()):
                 self._start(self._ask(self.delegations.begin(at, path)))
             elif was_empty:
                 self._start(self._ask_after_walk())
+
+    def note_open(self) -> None:
+        """End a walk, because a program that opens its files gains from delegations at once."""
+        self._listings.until_ns = 0
 
     async def _ask_after_walk(self) -> None:
         """Ask for the postponed directories, one at a time."""
@@ -386,7 +390,7 @@ class DelegatedRequests(Requests):
                 return known, None
             if (opened := self._open_as(grant, known, caller)) is not None:
                 return opened
-        sent, body = self._held.tick, None
+        sent = self._held.tick
         try:
             reply, body = await super().look_up(
                 directory, name, path, caller, with_map=with_map, lease=lease
@@ -397,7 +401,7 @@ class DelegatedRequests(Requests):
             raise
         finally:
             if not directory.path:
-                self._missed(directory, opens=body is not None)
+                self._missed(directory)
         self._keep_reply(grant, name, reply, sent)
         if reply.attr.mode >> 12 == DIRECTORY:
             self._missed(reply.attr)

@@ -308,6 +308,7 @@ class Lookups:
 
     def take(self, who: Who, node: Node) -> Found | None:
         """Note an OPEN, and return the file that `keep` has kept for it."""
+        self._requests.note_open()
         if (found := self._cache.take_found(who, node)) is not None:
             self._timers.pop(who.pid).cancel()
         self.call_ended(who.pid)

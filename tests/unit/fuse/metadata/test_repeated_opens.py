@@ -145,7 +145,9 @@ async def test_an_open_asks_during_a_first_listing(world: World) -> None:
     await small_tree(world)
     at = await world.know("a")
     await world.cached.read(ReadDir(at), DirPage)
-    await world.fs.lookup(WHO, world.fs.nodes.of(at).id, b"b")
+    file = await world.fs.lookup(WHO, directory := world.fs.nodes.of(at).id, b"b")
+    await world.fs.open(WHO, file.node, os.O_RDONLY)
+    await world.fs.lookup(WHO, directory, b"b")
     assert world.cached.delegations.get(at)
 
 
