@@ -49,7 +49,8 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.serving"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
     "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client", "nokv.mounts"},
-    "nokv.cache_server": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.monitoring"},
+    "nokv.cache_server": VOCABULARY
+    | {"nokv.concurrency", "nokv.wire", "nokv.objects", "nokv.monitoring"},
     "nokv.monitoring": {"nokv.wire"},
     # The mount table of this machine, for the command line, the mount, and the SDK's calls of git.
     "nokv.mounts": {"nokv.errors"},

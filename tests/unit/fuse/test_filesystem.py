@@ -14,6 +14,7 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.writeback.filesystem import WriteBackFilesystem
 
 SNAPSHOT_ONLY = {"readlink_at_once", "readdir_at_once", "lseek_at_once"}
+LIVE_ONLY = {"lookup_at_once", "open_at_once", "opendir_at_once", "releasedir_at_once"}
 
 
 def methods(kind: type) -> set[str]:
@@ -25,7 +26,7 @@ def methods(kind: type) -> set[str]:
 
 @pytest.mark.parametrize(
     ("kind", "defaults"),
-    [(LiveFilesystem, {"fsyncdir"}), (WriteBackFilesystem, {"lookup_at_once"})],
+    [(LiveFilesystem, {"fsyncdir"}), (WriteBackFilesystem, LIVE_ONLY)],
 )
 def test_no_operation_is_left_to_its_default_by_mistake(kind: type, defaults: set[str]) -> None:
     left = {one for one in methods(Filesystem) if getattr(kind, one) is getattr(Filesystem, one)}
