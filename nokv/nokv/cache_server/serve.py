@@ -19,11 +19,13 @@ from aiohttp import web
 from nokv.cache_server import nginx
 from nokv.cache_server.filler import Filler
 from nokv.cache_server.nginx import Settings
+from nokv.cache_server.verifier import Verifier
 from nokv.errors import ConfigError, ObjectMissing, Unavailable
 from nokv.monitoring.exposition import Exposition
 from nokv.monitoring.http import PROMETHEUS, Answer, HttpServer
 from nokv.objects.cache.passes import KEY_S, read_key, replace_key
 from nokv.objects.interface import ObjectStore
+from nokv.objects.retry import Outcomes
 from nokv.wire.address import cannot_listen, format_address, parse_address
 from nokv.wire.tls import certificate_expires_s, certificate_in
 
@@ -33,6 +35,7 @@ log = logging.getLogger("nokv.cache")
 async def serve(
     settings: Settings,
     store: ObjectStore,
+    outcomes: Outcomes,
     volume: str,
     metrics: str,
     on_ready: Callable[[str, str], None],
@@ -43,15 +46,19 @@ async def serve(
         ConfigError: a setting is wrong, or another cache uses the folder.
         Unavailable: nginx has ended, or its files were removed.
     """
-    filler = Filler(store, settings.folder, settings.size_bytes)
+    filler = Filler(store, outcomes, settings.folder, settings.size_bytes)
     async with AsyncExitStack() as stack:
+        stack.push_async_callback(filler.close)
         secrets = await _secrets(settings, store)
         folder = stack.enter_context(_locked(settings.folder))
         settings = settings._replace(listen=_free_address(settings.listen))
-        await (runner := web.ServerRunner(web.Server(filler.answer), shutdown_timeout=1)).setup()
-        stack.push_async_callback(runner.cleanup)
-        # The path of a socket has at most 107 bytes.
-        await web.UnixSite(runner, f"/proc/self/fd/{folder}/filler.sock", backlog=4096).start()
+        sockets = f"/proc/self/fd/{folder}"  # the path of a socket has at most 107 bytes
+        verifier = Verifier(f"{sockets}/inner.sock")
+        stack.push_async_callback(verifier.close)
+        for name, answer in ("filler", filler.answer), ("verifier", verifier.answer):
+            await (runner := web.ServerRunner(web.Server(answer), shutdown_timeout=1)).setup()
+            stack.push_async_callback(runner.cleanup)
+            await web.UnixSite(runner, f"{sockets}/{name}.sock", backlog=4096).start()
         nginx.write_access(settings, volume, secrets[0])
         process = await stack.enter_async_context(nginx.running(settings))
         routes = {"/metrics": partial(_metrics, filler, settings)}
