@@ -173,10 +173,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_run)
 
 
-def _run(options: argparse.Namespace) -> int:
-    if options.command[:1] == ["--"]:
-        del options.command[0]
-    _split_state(options)
+def _check_combinations(options: argparse.Namespace) -> None:
     if options.force and not (options.accept or options.merge or options.fetch):
         hint = "check the copy first, then: nokv run --merge NAME --force"
         raise UsageError("--force needs --accept or --merge, or --fetch", hint=hint)
@@ -189,6 +186,13 @@ def _run(options: argparse.Namespace) -> int:
     if given and not (options.merge or options.merge_if_ok or is_guarded):
         message = f"--{given[0].replace('_', '-')} needs --merge or --merge-if-ok"
         raise UsageError(message, hint="options of the command come after --")
+
+
+def _run(options: argparse.Namespace) -> int:
+    if options.command[:1] == ["--"]:
+        del options.command[0]
+    _split_state(options)
+    _check_combinations(options)
     options.printed = argparse.Namespace(cluster=options.cluster)
     mount_paths.await_mount(options)
     if options.view:
