@@ -3,7 +3,8 @@
     python -m tests.simulation.whole.fleet --machines 1000
 
 Each machine has a mount and eight ranks, with a certificate and the bucket's keys. Their loaders
-need no node. Each mount looks for the checkpoints every eight seconds.
+need no node. Each mount has an open file, and looks for the checkpoints every eight seconds.
+A checkpoint lasts from its draft to its commit. The second one shares a tensor with the first.
 It exits with 1 if a call fails, a session ends, or the load causes an election.
 """
 
@@ -12,37 +13,28 @@ import asyncio
 import gc
 import os
 import random
-import statistics
+import sys
 import tempfile
 import traceback
-from contextlib import suppress
-from functools import partial
+from collections import Counter
 from pathlib import Path
 
 from bench.harness.processes import cpu_s, shard_pids
 from tests.simulation.whole import cluster as simulated
 from tests.simulation.whole.busy_loop import LIMITS, BusyLoop, Costs
-from tests.simulation.whole.loop import Process
+from tests.simulation.whole.fleet_clients import PART, RANKS, Mount, Rank, count_requests
+from tests.simulation.whole.repeatable import simulate_clocks
 
-from nokv.client.datasets import manifest, stored_manifests
-from nokv.client.fs import AsyncClient
-from nokv.client.sync import job_config
-from nokv.client.training import leases
+from nokv.client.pieces import write as pieces
 from nokv.local.cluster import LocalCluster
 from nokv.server.net import rpc
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Ping
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import connect_context, files_from_environment
-from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.metadata import delegated_reads
-from nokv_fuse.values import ROOT_NODE, Who
 
-RANKS = 8
-LOOK_S = 8
-KEY = "0" * 32
-PART = bytes(5000)
-"""Too large to be stored inline."""
+TRAINING_S = 80
+"""Between the checkpoints. All periodic requests occur in this time."""
 
 
 async def measure_costs(cluster, count=200, pings=20):
@@ -62,115 +54,89 @@ async def measure_costs(cluster, count=200, pings=20):
     return Costs((second_s - first_s) / count, (third_s - second_s) / (2 * pings * count))
 
 
-class Client:
-    def __init__(self, cluster, machines, machine, place):
-        self.process, self.name = Process(simulated.CLIENT + machine), f"{machine}-{place}"
-        self.is_first, self.is_mount, self.session = place == 0, place == RANKS, 0
-        core = cluster.make_core(
-            cluster.addresses, job_config(1 if self.is_mount else RANKS * machines)
+class Job:
+    """Runs the phases, and prints what each one has cost."""
+
+    def __init__(self, loop, cluster, machines, caches):
+        self.loop, self.cluster = loop, cluster
+        self.ranks = [Rank(cluster, one, RANKS * machines) for one in range(RANKS * machines)]
+        self.mounts = [Mount(cluster, one, caches=caches) for one in range(machines)]
+        self.clients = [
+            client
+            for one, mount in enumerate(self.mounts)
+            for client in (*self.ranks[RANKS * one : RANKS * (one + 1)], mount)
+        ]
+
+    async def phase(self, label, work):
+        loop, begun_s = self.loop, self.loop.time()
+        loop.handshakes = 0
+        for core in loop.cores.values():
+            core.busy_s = 0.0
+        for one in self.clients:
+            one.process.to_leader.clear()
+            one.process.to_followers.clear()
+        await work
+        took_s, leader = loop.time() - begun_s, self.cluster.leader_or(1)
+        loads = {process.machine: core.busy_s / took_s for process, core in loop.cores.items()}
+        print(
+            f"{label}: {took_s:.1f} s, leader {loads.pop(leader):.0%},"
+            f" busiest follower {max(loads.values()):.0%},"
+            f" {loop.handshakes / len(self.clients):.2f} handshakes each"
         )
-        core.router.credential.tls = "simulated"
-        self.fs = AsyncClient(core, core.options)
+        groups = {"rank 0": self.ranks[:1], "other ranks": self.ranks[1:], "mounts": self.mounts}
+        for name, clients in groups.items():
+            show_requests(f"{name} to the leader", [one.process.to_leader for one in clients])
+            show_requests(f"{name} to followers", [one.process.to_followers for one in clients])
+        sys.stdout.flush()
 
-    async def start(self, caches):
-        """Send what a mount or `Dataset` sends. A machine's first rank fetches the manifest."""
-        core, view = self.fs.core, self.fs.at("data")
-        await core.start()
-        if self.is_mount:
-            core.router.connect_to_all()
-            self.file = await self.fs.open("/data/train/0", "rb")
-            self.mount = LiveFilesystem(self.fs, delegates=caches, watches=False)
-            self.looking = asyncio.create_task(self.look())
-            return
-        snapshot = await leases.find_dataset(core, core.options, "data")
-        if self.is_first:
-            build = partial(manifest.build, core, view, "/data", "*", KEY)
-            await stored_manifests.load_or_build(core, snapshot, KEY, build, b"")
-        await core.sources()
-        await leases.keep_dataset(core, core.options, snapshot)
-        await view.stat("/data")
+    async def on_all(self, clients, method, *arguments):
+        calls = (self.loop.start(one.process, getattr(one, method)(*arguments)) for one in clients)
+        return await asyncio.gather(*calls)
 
-    async def look(self):
-        who = Who(0, 0, 1)
-        while True:
-            for name in (b"step-0", b"step-1"):
-                step = await self.mount.lookup(who, ROOT_NODE, name)
-                with suppress(FileNotFoundError):
-                    await self.mount.lookup(who, step.node, b"DONE")
-            await asyncio.sleep(LOOK_S)
+    async def checkpoint(self, step):
+        (plan,) = await self.on_all(self.ranks[:1], "begin", step)
+        await self.on_all(self.ranks, "save", step, plan)
+        await self.on_all(self.ranks[:1], "commit", plan)
 
-    async def save(self, step):
-        """Send about the commands of a rank's save. Later ones share bytes of its earlier file."""
-        fs, path = self.fs, f"/step-{step}/{self.name}"
-        if not self.is_mount:
-            await fs.write_bytes(path, b"")
-            await fs.write_bytes(path, PART)
-        if step and not self.is_mount:
-            async with await fs.open(f"/step-0/{self.name}", "rb") as earlier:
-                assert await earlier.read() == PART
-                for data in (b"", PART):
-                    await fs.write_bytes(f"{path}.joined", data)
-                await fs.utime(f"{path}.joined")
-                await fs.rename(f"{path}.joined", path)
-        self.session = self.session or await self.fs.session_id()
+    def term(self):
+        return max(part.group.status().term for part in self.cluster.parts.values())
 
-    async def check(self):
-        await self.fs.utime("/")
-        assert await self.fs.session_id() == self.session, "a session has ended"
-        assert not (self.is_mount and self.looking.done()), self.looking.exception()
+    async def run(self):
+        print(f"simulated, with {len(self.clients):,} clients:")
+        first_term = self.term()
+        await self.phase("start", self.on_all(self.clients, "start"))
+        await self.phase("first minute", asyncio.sleep(60))
+        await self.phase("first checkpoint", self.checkpoint(0))
+        await self.phase("training", asyncio.sleep(TRAINING_S))
+        await self.phase("second checkpoint", self.checkpoint(1))
+        assert self.term() == first_term, "the load has caused an election"
+        self.cluster.kill(self.cluster.leader_or(1))
+        await self.phase("a command after the leader's death", self.on_all(self.clients, "command"))
+        await self.phase("idle", asyncio.sleep(35))
+        await self.phase("another command", self.on_all(self.clients, "command"))
+        terms = self.term() - first_term
+        print(f"no session has ended; terms since the leader's death: {terms}", flush=True)
 
-    async def rest(self, seconds):
-        await asyncio.sleep(seconds)
+
+def show_requests(label, counters):
+    total = Counter()
+    for one in counters:
+        total.update(one)
+    if total:
+        print(f"  {label}:", ", ".join(f"{kind} {total[kind]}" for kind in sorted(total)))
 
 
 async def play(loop, cluster, machines, caches):
-    async def phase(label, work, *given):
-        async def timed(client):
-            await work(client, *given)
-            return loop.time() - begun_s
-
-        begun_s, loop.handshakes = loop.time(), 0
-        for core in loop.cores.values():
-            core.busy_s = 0.0
-        times = await asyncio.gather(*(loop.start(one.process, timed(one)) for one in clients))
-        busiest = max(core.busy_s for core in loop.cores.values()) / max(times)
-        print(
-            f"{label}: median {statistics.median(times):.1f} s, last {max(times):.1f} s,"
-            f" busiest node {busiest:.0%}, {loop.handshakes / len(clients):.2f} handshakes each",
-            flush=True,
-        )
-
-    def term():
-        return max(part.group.status().term for part in cluster.parts.values())
-
     cluster.start(*cluster.nodes)
     await asyncio.sleep(10)
     async with cluster._worker_client(cluster.addresses, cluster.identity.worker_token) as fs:
         await fs.workspaces.create("/data")
         await fs.publish("/data/train", dict.fromkeys(map(str, range(100)), PART))
         await fs.snapshots.create("/data", "data", hold=True)
-        for step in range(2):
-            await fs.mkdir(f"/step-{step}")
-    clients = [
-        Client(cluster, machines, one, place)
-        for one in range(machines)
-        for place in range(RANKS + 1)
-    ]
-    print(f"simulated, with {len(clients):,} clients:")
-    first_term = term()
-    await phase("start", Client.start, caches)
-    await phase("first checkpoint", Client.save, 0)
-    await phase("training", Client.rest, 60)
-    print(f"{max(part.service.recalls.holders for part in cluster.parts.values()):,} mounts poll")
-    await phase("second checkpoint", Client.save, 1)
-    assert term() == first_term, "the load has caused an election"
-    cluster.kill(cluster.leader_or(1))
-    await phase("a command after the leader's death", Client.check)
-    await phase("idle", Client.rest, 35)
-    await phase("another command", Client.check)
-    print(
-        f"no session has ended; terms since the leader's death: {term() - first_term}", flush=True
-    )
+        await fs.mkdir("/run")
+        await fs.mkdir("/logs")
+    count_requests(lambda: cluster._configs[cluster.leader_or(1)].rpc.listen)
+    await Job(loop, cluster, machines, caches).run()
 
 
 def simulate(folder, machines, costs, caches):
@@ -179,7 +145,8 @@ def simulate(folder, machines, costs, caches):
     loop.network._usual_s = 0.0004  # a mean round trip of 1 ms
     os.fdatasync = lambda _: loop.charge(costs.sync_s)
     rpc.limits, RpcConnection.check_certificate = lambda: LIMITS, lambda *_: None
-    delegated_reads.boot_ns = lambda: int(loop.time() * 1e9)
+    simulate_clocks(loop)
+    pieces.SHARED_BYTES_MIN = len(PART)
     simulated.SEGMENT_BYTES = 64 << 20
     cluster = simulated.Cluster(folder, loop, random.Random(1), settings={})
     cluster.is_old, cluster.store._errors, cluster.store._usual_s = False, 0.0, 0.015

@@ -50,7 +50,7 @@ def fix_hash_seed() -> None:
 def seal(loop: Loop, rng: random.Random) -> None:
     """Change this process for good. All modules of the run must be imported by now."""
     prepare()
-    _simulate_clocks(loop)
+    simulate_clocks(loop)
     _seed_randomness(rng)
     os.getpid = lambda: 1
 
@@ -80,7 +80,8 @@ def _refuse(what: str) -> NoReturn:
     raise Unrepeatable(what)
 
 
-def _simulate_clocks(loop: Loop) -> None:
+def simulate_clocks(loop: Loop) -> None:
+    """Let the functions of `time` show the loop's time, for good."""
     for name, base_s in _CLOCKS.items():
         setattr(time, name, lambda *_, base_s=base_s: base_s + loop.now_s)
         setattr(time, f"{name}_ns", lambda *_, base_s=base_s: int((base_s + loop.now_s) * 1e9))
