@@ -100,7 +100,7 @@ from nokv.client.sync_files import PublishingFile, TextWriterFile, WriterFile
 from nokv.client.arguments import Fields
 from nokv.client.fields import decode_fields, encode_fields
 from nokv.client.pieces.read import Piece, read_pieces
-from nokv.client.pieces.write import SHARED_BYTES_MIN, earlier_ranks, write_pieces
+from nokv.client.pieces.write import SHARED_BYTES_MIN, earlier_ranks, has_damage, write_pieces
 from nokv.client.sync import own_client
 from nokv.client.training import leases
 from nokv.client.training.checkpoints import check_retention, step_path

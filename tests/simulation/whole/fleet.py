@@ -94,9 +94,9 @@ class Job:
         return await asyncio.gather(*calls)
 
     async def checkpoint(self, step):
-        (plan,) = await self.on_all(self.ranks[:1], "begin", step)
-        await self.on_all(self.ranks, "save", step, plan)
-        await self.on_all(self.ranks[:1], "commit", plan)
+        [(draft, may_be_damaged)] = await self.on_all(self.ranks[:1], "begin", step)
+        await self.on_all(self.ranks, "save", step, draft, may_be_damaged)
+        await self.on_all(self.ranks[:1], "commit", draft)
 
     def term(self):
         return max(part.group.status().term for part in self.cluster.parts.values())

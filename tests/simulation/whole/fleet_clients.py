@@ -13,7 +13,7 @@ from tests.simulation.whole.loop import CURRENT, Process
 
 from nokv.client.datasets import manifest, stored_manifests
 from nokv.client.fs import AsyncClient
-from nokv.client.pieces.write import write_pieces
+from nokv.client.pieces.write import has_damage, write_pieces
 from nokv.client.sync import Client, job_config
 from nokv.client.training import leases
 from nokv.wire.codec import decode_command
@@ -124,16 +124,18 @@ class Rank(Member):
         """Send what rank 0 of `Checkpoints.save` sends for its plan."""
         await self.fs.checkpoints.steps("/run")
         draft = await self.fs.checkpoints.begin("/run", step, size_bytes=self.ranks * len(PART))
-        if step:
-            await self.fs.listdir(f"/run/step-{step - 1}")
-        return draft
+        if not step:
+            return draft, True
+        await self.fs.listdir(last := f"/run/step-{step - 1}")
+        return draft, await has_damage(self.fs, last)
 
-    async def save(self, step, draft):
+    async def save(self, step, draft, may_be_damaged):
         """Write one tensor that never changes, and one that does."""
         pieces = [(key, lambda file: file.write(PART)) for key in ("frozen", f"step {step}")]
         earlier = [f"/run/step-{step - 1}/{self.number}"] if step else []
         path = f"{draft.path}/{self.number}"
-        await Blocking(self.fs).call(write_pieces, path, pieces, earlier)
+        write = partial(write_pieces, may_be_damaged=may_be_damaged)
+        await Blocking(self.fs).call(write, path, pieces, earlier)
         self.session = self.session or await self.fs.session_id()
 
     async def commit(self, draft):

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, BinaryIO, Final, NamedTuple, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv.client.cluster.calls import change
 from nokv.client.cluster.core import Core
@@ -25,10 +26,11 @@ from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.files.compaction import propose_part
 from nokv.client.files.file_objects import AsyncWriter
+from nokv.client.files.publish_reuse import COPY_BYTES_MAX
 from nokv.client.files.read import OpenBody
 from nokv.client.files.upload import BodyUpload, FileInfo, begin_upload, file_info
-from nokv.client.fs import AsyncClient
-from nokv.client.paths import at
+from nokv.client.fs import FILE_MODE, AsyncClient
+from nokv.client.paths import at, split
 from nokv.client.sync import Client, run_with
 from nokv.concurrency.tasks import all_or_none
 from nokv.errors import (
@@ -41,11 +43,19 @@ from nokv.errors import (
 )
 from nokv.objects.transfer.read import plan_read
 from nokv.objects.transfer.upload_sources import bytes_of
-from nokv.types.commands import PublishMode
-from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX, SUM_BYTES
+from nokv.types.commands import Atomic, Create, Publish, PublishMode
+from nokv.types.copies import Copied, CopyRange
+from nokv.types.limits import (
+    BLOCK_BYTES,
+    CHUNK_BYTES,
+    EXTENTS_PER_CHUNK_MAX,
+    PREDICATES_MAX,
+    SUM_BYTES,
+)
+from nokv.types.results import AtomicDone
 from nokv.types.shards import shard_of
-from nokv.types.values import At
-from nokv.wire.codec import checked
+from nokv.types.values import At, Attr
+from nokv.wire.codec import checked, expect
 
 MAGIC: Final = b"nokvpcs1"
 FOOTER: Final = struct.Struct(">QQ8s")
@@ -76,10 +86,20 @@ def earlier_ranks(rank: int, ranks: int, before: int) -> list[int]:
     return [(rank + one) % before for one in near]
 
 
+async def has_damage(fs: AsyncClient, path: str) -> bool:
+    """Return whether the shard of a path lists damaged objects. One rank asks for all."""
+    return bool(await on_shard(fs.core, fs.core.options, at(path), Core.damaged, ask=True))
+
+
 def write_pieces(
-    fs: Client, path: str, pieces: Iterable[tuple[str, Write]], earlier: Sequence[str]
+    fs: Client,
+    path: str,
+    pieces: Iterable[tuple[str, Write]],
+    earlier: Sequence[str],
+    *,
+    may_be_damaged: bool = True,
 ) -> dict[str, Place]:
-    """Create a file, and return where each piece lies. It grows in steps, so put it in a draft.
+    """Create a file, and return where each piece lies. It may grow in steps, so use a draft.
 
     A new piece is written before the next one is taken. A piece of an earlier file is written only
     at the end, and only if it is shorter than SHARED_BYTES_MIN or that file is damaged.
@@ -89,10 +109,11 @@ def write_pieces(
         path: the new file.
         pieces: a hash of each piece's contents, and how to write it.
         earlier: files of this kind. Pieces that they have are shared instead of written.
+        may_be_damaged: False saves a read, if `has_damage` has just returned that.
     """
     file, opened = _Appender(fs, path), AsyncExitStack()
     try:
-        indexes = run_with(fs, lambda client: _begin(client, path, earlier, opened))
+        indexes = run_with(fs, lambda client: _open_all(client, earlier, opened))
         unchanged: dict[str, Write] = {}
         for key, write in pieces:
             if any(key in index for _, index in indexes):
@@ -100,18 +121,20 @@ def write_pieces(
             else:
                 file.add(key, write)
         ranges, shared = _choose(indexes, set(unchanged))
+        if ranges and not run_with(fs, partial(_are_stored, ranges, may_be_damaged=may_be_damaged)):
+            ranges, shared = [], {}
         for key, write in unchanged.items():  # together, so that the next file can share them
             if key not in shared:
                 file.add(key, write)
         if ranges:
             shift = sum(one.length for one in ranges)
             places = shared | {key: (shift + at, size) for key, (at, size) in file.places.items()}
-            file.finish(places)
-            if run_with(fs, lambda client: _prepend(client, path, ranges)):
+            file.finish(places, ranges)
+            if file.has_ranges or run_with(fs, partial(_prepend, path, ranges, file.start)):
                 return places
             for key in shared:
                 file.add(key, unchanged[key])
-        file.finish(file.places)
+        file.finish(file.places, ())
         return file.places
     finally:
         file.abort()
@@ -129,13 +152,21 @@ class _Range(NamedTuple):
     offset: int
     length: int
 
+    @property
+    def origin(self) -> Origin:
+        """The file, in the generation that was opened."""
+        return _origin_of(self.body.attr)
 
-async def _begin(
-    fs: AsyncClient, path: str, earlier: Sequence[str], files: AsyncExitStack
+
+def _origin_of(attr: Attr) -> Origin:
+    return Origin(At(attr.view, attr.inode), 0, attr)
+
+
+async def _open_all(
+    fs: AsyncClient, earlier: Sequence[str], files: AsyncExitStack
 ) -> list[tuple[OpenBody, dict[str, Place]]]:
-    """Create the empty file. Return the earlier files with their indexes."""
+    """Return the earlier files with their indexes."""
     async with all_or_none() as tasks:
-        tasks.create_task(fs.create(path))
         opening = [tasks.create_task(_open(fs, one, files)) for one in earlier]
     return [found for task in opening if (found := task.result())]
 
@@ -179,23 +210,17 @@ def _choose(
     return ranges, places
 
 
-async def _prepend(fs: AsyncClient, path: str, ranges: Sequence[_Range]) -> bool:
-    """Put the ranges before a file's bytes. Return False if they cannot be shared.
+async def _prepend(path: str, ranges: Sequence[_Range], start: int, fs: AsyncClient) -> bool:
+    """Put the ranges before a file's bytes from `start` on. Return False if they cannot be shared.
 
     There they keep their offsets from file to file. Each move would split further extents.
     """
-
-    async def join() -> None:
-        parts = [*((body.attr, at, size) for body, at, size in ranges), (own, 0, own.size)]
-        sources = (Range(Origin(At(one.view, one.inode), 0, one), *place) for one, *place in parts)
-        send = partial(change, fs.core, fs.core.options)
-        await join_ranges(send, sources, At(made.view, made.inode))
-
     own, made = await fs.stat(path), await fs.create(joined := f"{path}.joined")
+    sources = [Range(one.origin, one.offset, one.length) for one in ranges]
+    sources.append(Range(_origin_of(own), start, own.size - start))
+    send = partial(change, fs.core, fs.core.options)
     try:
-        async with all_or_none() as tasks:
-            tasks.create_task(_check_stored(fs.core, ranges))
-            tasks.create_task(join())
+        await join_ranges(send, sources, At(made.view, made.inode))
     except (*_UNUSABLE, ResultTooLarge):
         await fs.unlink(joined)
         return False
@@ -204,25 +229,41 @@ async def _prepend(fs: AsyncClient, path: str, ranges: Sequence[_Range]) -> bool
     return True
 
 
-async def _check_stored(core: Core, ranges: Sequence[_Range]) -> None:
-    plans = [
-        plan_read(await body.lookup(offset, length), offset, length)
-        for body, offset, length in ranges
-    ]
-    there = await core.shards.core(shard_of(ranges[0].body.version))
-    await (await there.reader()).check_stored(plans, await there.damaged())
+async def _are_stored(ranges: Sequence[_Range], fs: AsyncClient, *, may_be_damaged: bool) -> bool:
+    """Return whether the objects of the ranges exist, and are not known to be damaged."""
+    with suppress(*_UNUSABLE):
+        plans = [
+            plan_read(await body.lookup(offset, length), offset, length)
+            for body, offset, length in ranges
+        ]
+        core = await fs.core.shards.core(shard_of(ranges[0].body.version))
+        damaged = await core.damaged() if may_be_damaged else core.corrupt
+        await (await core.reader()).check_stored(plans, damaged)
+        return True
+    return False
+
+
+def _fit_one_command(ranges: Sequence[_Range]) -> bool:
+    return len(ranges) <= PREDICATES_MAX and sum(one.length for one in ranges) <= COPY_BYTES_MAX
 
 
 # ---------------------------------------------------------------- new pieces
 
 
 class _Appender(io.RawIOBase):
-    """Appends to a file. It copies each byte once, and computes no SHA-256."""
+    """Creates a file and appends to it. It copies each byte once, and computes no SHA-256."""
 
     def __init__(self, fs: Client, path: str) -> None:
         self.places: dict[str, Place] = {}
+        self.start = 0
+        """The offset of the first written byte in the file."""
+        self.has_ranges = False
+        """Whether the ranges of `finish` lie completely before it."""
         self._fs = fs
         self._path = path
+        self._is_created = False
+        self._ranges: Sequence[_Range] = ()
+        """Those that belong before the bytes, once the last block is known."""
         self._size = 0
         self._mtime_ns = time.time_ns()
         self._parts: list[bytes] = []
@@ -265,11 +306,12 @@ class _Appender(io.RawIOBase):
             self._check()
             self.places[key] = start, self._size - start
 
-    def finish(self, places: Mapping[str, Place]) -> None:
-        """Append an index, and store the rest."""
+    def finish(self, places: Mapping[str, Place], ranges: Sequence[_Range]) -> None:
+        """Append an index, and store the rest. Prepend the ranges if that same command can."""
         index = msgspec.json.encode(places)
         self.write(index + FOOTER.pack(len(index), self._mtime_ns, MAGIC))
         self._check()
+        self._ranges = ranges
         run_with(self._fs, partial(self._send, b"".join(self._parts), is_last=True))
         self._parts, self._room = [], BLOCK_BYTES
 
@@ -291,9 +333,47 @@ class _Appender(io.RawIOBase):
             self._writer = None
 
     async def _open(self, core: Core) -> AsyncWriter:
-        async def append(upload: BodyUpload) -> FileInfo:
-            op = upload.op(at(self._path), b"", PublishMode.APPEND, mtime_ns=self._mtime_ns)
-            return file_info(upload, checked(await propose_part(core, core.options, upload, op)))
-
         upload = await begin_upload(core, core.options.deadline_s)
-        return AsyncWriter(self._path, upload, append, sha256=False)
+        return AsyncWriter(self._path, upload, partial(self._publish, core), sha256=False)
+
+    async def _publish(self, core: Core, upload: BodyUpload) -> FileInfo:
+        append = upload.op(at(self._path), b"", PublishMode.APPEND, mtime_ns=self._mtime_ns)
+        if self._is_created:
+            return file_info(
+                upload, checked(await propose_part(core, core.options, upload, append))
+            )
+        self._is_created = True
+        (parent, name), umask = split(self._path), core.config.umask
+        if self._ranges and _fit_one_command(self._ranges):
+            create = Create(At(path=parent), name, FILE_MODE, umask)
+            if (info := await self._publish_with_ranges(upload, create, append)) is not None:
+                return info
+        op = upload.op(
+            At(path=parent),
+            name,
+            PublishMode.CREATE,
+            file_mode=FILE_MODE,
+            mtime_ns=self._mtime_ns,
+            umask=umask,
+        )
+        return file_info(upload, checked(await upload.publish(op)))
+
+    async def _publish_with_ranges(
+        self, upload: BodyUpload, create: Create, append: Publish
+    ) -> FileInfo | None:
+        """Create the whole file with one command. Return None if that has failed."""
+        copies, end = list[CopyRange](), 0
+        for one in self._ranges:
+            copies.append(CopyRange(one.origin.where, append.parent, one.offset, end, one.length))
+            end += one.length
+        unchanged = tuple(when for one in self._ranges for when in one.origin.unchanged)
+        result = await upload.publish(Atomic((create, *copies, append)), unchanged)
+        if result.code:
+            return None
+        _, *copied, published = expect(result.value, AtomicDone).values
+        info = file_info(upload, replace(result, value=published))
+        self.has_ranges = sum(expect(one, Copied).copied_bytes for one in copied) == end
+        self.start = info.offset
+        self._size += self.start
+        self.places = {key: (self.start + at, size) for key, (at, size) in self.places.items()}
+        return info

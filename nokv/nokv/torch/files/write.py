@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
-from nokv.client.inner import Client, earlier_ranks, write_pieces
+from nokv.client.inner import Client, earlier_ranks, has_damage, run_with, write_pieces
 from nokv.errors import NotFound
 from nokv.torch.files.host import Host
 from nokv.torch.names import METADATA, file_of
@@ -28,19 +28,22 @@ class File(NamedTuple):
     name: str
     earlier: list[str]
     """Files whose pieces it may share."""
+    may_be_damaged: bool = True
 
 
 def plan_files(fs: Client, directory: str, last: str | None, ranks: int) -> list[File]:
     """Return the file of each rank. `last` is a checkpoint to share with, which may be missing."""
-    count = 0
+    count, may_be_damaged = 0, True
     if last is not None:
         with suppress(NotFound):
             count = sum(name.endswith("_0.distcp") for name in fs.listdir(last))
+            may_be_damaged = run_with(fs, lambda client: has_damage(client, last))
     return [
         File(
             directory,
             file_of(rank),
             [f"{last}/{file_of(one)}" for one in earlier_ranks(rank, ranks, count)],
+            may_be_damaged,
         )
         for rank in range(ranks)
     ]
@@ -51,7 +54,8 @@ def write_file(
 ) -> dict[int, _StorageInfo]:
     """Write some values of a host, and return where each one lies."""
     pieces = ((host.hash(one), partial(host.write, one)) for one in numbers)
-    places = write_pieces(fs, f"{file.directory}/{file.name}", pieces, file.earlier)
+    path = f"{file.directory}/{file.name}"
+    places = write_pieces(fs, path, pieces, file.earlier, may_be_damaged=file.may_be_damaged)
     return {one: _StorageInfo(file.name, *places[host.hash(one)]) for one in numbers}
 
 

@@ -6,17 +6,28 @@ import pytest
 from tests.unit.client.loopback import ROOT, served
 
 import nokv
+from nokv.client.cluster.command_stream import CommandStream
 from nokv.client.pieces import read, write
 from nokv.client.pieces.read import Piece, read_pieces
 from nokv.client.pieces.write import earlier_ranks
-from nokv.errors import ObjectCorrupt, ObjectMissing
+from nokv.client.sync import run_with
+from nokv.errors import AlreadyExists, ObjectCorrupt, ObjectMissing
 from nokv.objects.layout import BLOCKS_PREFIX
+from nokv.state.ops.contents import copy
+from nokv.types.commands import Unlink
 from nokv.types.limits import BLOCK_BYTES
+from nokv.types.values import At
 
 
 @pytest.fixture
-def fs(tmp_path):
-    with served(tmp_path) as address, nokv.connect_sync(address, caller=ROOT) as found:
+def address(tmp_path):
+    with served(tmp_path) as found:
+        yield found
+
+
+@pytest.fixture
+def fs(address):
+    with nokv.connect_sync(address, caller=ROOT) as found:
         yield found
 
 
@@ -82,3 +93,46 @@ def test_a_damaged_file_is_not_shared(fs, tmp_path, harm):
 def test_a_rank_opens_other_earlier_files_only_if_the_ranks_have_changed():
     assert [earlier_ranks(7, 8, before) for before in (0, 8, 3)] == [[], [7], [1, 2, 0]]
     assert earlier_ranks(7, 8, 1000) == list(range(7, 23))
+
+
+@pytest.mark.parametrize("obstacle", ["", "partial copy", "replaced", "partial copy, replaced"])
+def test_a_file_takes_one_command_unless_its_copy_is_incomplete(fs, monkeypatch, obstacle):
+    pieces = {"frozen": random.randbytes(300_000), "new": random.randbytes(5000)}
+    save(fs, "/1", {"frozen": pieces["frozen"]})
+    sent, submit, copy_pieces = [], CommandStream.submit, copy._copy_pieces
+
+    def note(stream, op, **how):
+        if "replaced" in obstacle and len(sent) == obstacle.count("partial"):
+            submit(stream, Unlink(At(), b"1"), timeout_s=30)
+        sent.append(type(op).__name__)
+        return submit(stream, op, **how)
+
+    monkeypatch.setattr(CommandStream, "submit", note)
+    if "partial" in obstacle:
+        monkeypatch.setattr(
+            copy, "_copy_pieces", lambda *a: copy_pieces(*a[:4], min(a[4], 200_000))
+        )
+    assert save(fs, "/2", pieces, "/1") == ({*pieces} if "replaced" in obstacle else {"new"})
+    assert (sent == ["Atomic"]) == (not obstacle)
+    monkeypatch.undo()
+    assert save(fs, "/3", pieces, "/2") <= {"new"}
+    assert not fs.exists("/2.joined")
+
+
+def test_a_file_that_exists_is_not_replaced(fs):
+    pieces = {"frozen": random.randbytes(300_000)}
+    save(fs, "/1", pieces)
+    fs.write_bytes("/2", b"other")
+    with pytest.raises(AlreadyExists):
+        save(fs, "/2", pieces, "/1")
+    assert fs.read_bytes("/2") == b"other"
+
+
+def test_one_client_finds_out_for_all_whether_objects_are_damaged(address, fs, tmp_path):
+    save(fs, "/1", {"frozen": random.randbytes(300_000)})
+    with nokv.connect_sync(address, caller=ROOT) as other:
+        assert not run_with(other, lambda client: write.has_damage(client, "/1"))
+        max(objects(tmp_path), key=lambda one: one.stat().st_size).write_bytes(bytes(310_000))
+        with pytest.raises(ObjectCorrupt):
+            fs.read_bytes("/1")
+        assert run_with(other, lambda client: write.has_damage(client, "/1"))
