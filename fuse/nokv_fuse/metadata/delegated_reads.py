@@ -33,7 +33,12 @@ from nokv.client.inner import (
 from nokv.errors import NokvError, NotFound
 from nokv.types.commands import Op, Predicate
 from nokv.types.delegations import LEASE_S, Delegate, DelegationReply, GetDelegation, Own
-from nokv.types.formats import DELEGATIONS_FORMAT, NAME_LEASES_FORMAT, OWN_CHANGES_FORMAT
+from nokv.types.formats import (
+    BRIEF_LEASES_FORMAT,
+    DELEGATIONS_FORMAT,
+    NAME_LEASES_FORMAT,
+    OWN_CHANGES_FORMAT,
+)
 from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -50,7 +55,7 @@ from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
-from nokv_fuse.metadata.delegations import Delegations, Grant
+from nokv_fuse.metadata.delegations import BRIEF_NS, Delegations, Grant
 from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS, DirectoryCache, entry_of
 from nokv_fuse.metadata.held_directories import INODE, HeldDirectories
 from nokv_fuse.metadata.listing import read_pages
@@ -130,7 +135,7 @@ class DelegatedRequests(Requests):
         delegations = self.delegations
         while True:
             sent_ns = boot_ns()
-            poll = delegations.poll(sent_ns)
+            poll = delegations.poll(sent_ns, may_be_brief=self._may_be_brief())
             if poll.is_last:
                 self._poller = None
                 self._resumed.set()
@@ -153,6 +158,16 @@ class DelegatedRequests(Requests):
                         self._on_recall(at, poll.cursor)
                     delegations.back_off(at, now_ns)
             self._resumed.set()
+            if poll.is_brief and now_ns < sent_ns + BRIEF_NS // 2:  # else too little of it is left
+                self._poller = None
+                return
+
+    def _may_be_brief(self) -> bool:
+        """Return whether this poll ends a pause in a crowded cluster. Watches need recalls."""
+        router = self.core.router
+        if self._resumed.is_set() or self._on_recall is not None:
+            return False
+        return router.format >= BRIEF_LEASES_FORMAT and router.patience_s > 0
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work)

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.types.delegations import (
+    BRIEF_LEASE_S,
     LEASE_S,
     NAME_LATE_S,
     NAME_LEASE_S,
@@ -24,6 +25,7 @@ from nokv.types.values import At, Attr
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
 LEASE_NS: Final = int(LEASE_S * 1e9)
+BRIEF_NS: Final = int(BRIEF_LEASE_S * 1e9)
 NAME_LEASE_NS: Final = int(NAME_LEASE_S * 1e9)
 LATE_NS: Final = int(NAME_LATE_S * 1e9)
 QUIET_NS: Final = int(QUIET_S * 1e9)
@@ -86,6 +88,8 @@ class Delegations:
         self._was_recalled = False
         """Whether the next poll acknowledges a recall."""
         self._lease_until_ns = 0
+        self._length_ns = LEASE_NS
+        """Of the lease that the last poll has asked for."""
         self._busy_until_ns = 0
         self._is_resumed = False
         """Whether the last poll has ended a pause, so that reads may be waiting for its lease."""
@@ -197,13 +201,23 @@ class Delegations:
 
     # ------------------------------------------------------------ polls
 
-    def poll(self, now_ns: int, *, is_last: bool = False) -> PollRecalls:
-        """Return the next poll. If the mount is idle, that is the last one, and the lease ends."""
+    def poll(
+        self, now_ns: int, *, is_last: bool = False, may_be_brief: bool = False
+    ) -> PollRecalls:
+        """Return the next poll. If the mount is idle, that is the last one, and the lease ends.
+
+        With `may_be_brief`, a mount that is seldom used asks for a lease that needs no last poll.
+        """
         self._polls += 1
+        self._length_ns = LEASE_NS
         is_resumed, self._is_resumed = self._is_resumed, False
         if is_last or (now_ns > self._busy_until_ns and not is_resumed):
             self._lease_until_ns = 0
             return PollRecalls(self.holder, self._polls, self.cursor, is_last=True)
+        is_sparse = self._lease_until_ns <= now_ns and self._busy_until_ns <= now_ns + BRIEF_NS
+        if may_be_brief and is_sparse:
+            self._length_ns = BRIEF_NS
+            return PollRecalls(self.holder, self._polls, self.cursor, is_brief=True)
         waits = self._lease_until_ns - now_ns > LEASE_NS // 2
         self._end_names(now_ns)
         names = tuple(self._names) if self._was_recalled else ()
@@ -212,8 +226,8 @@ class Delegations:
     def polled(self, reply: RecallsReply, sent_ns: int) -> list[At]:
         """Drop what was recalled, and renew the lease. Return the dropped directories."""
         named = reply.directories
-        self._was_recalled, self._is_resumed = named != (), not self._lease_until_ns
+        self._was_recalled, self._is_resumed = named != (), self._lease_until_ns <= sent_ns
         recalled = list(self._grants) if named is None else [At(*place) for place in named]
         dropped = [at for at in recalled if self.end(at)]
-        self.cursor, self._lease_until_ns = reply.version, sent_ns + LEASE_NS
+        self.cursor, self._lease_until_ns = reply.version, sent_ns + self._length_ns
         return dropped

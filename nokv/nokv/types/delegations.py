@@ -47,6 +47,9 @@ WAY_MAX: Final = 64
 LEASE_S: Final = 1.75
 """How long a holder may use its memory after it sent a poll that the leader then answered."""
 
+BRIEF_LEASE_S: Final = 0.5
+"""The same after a brief poll. Writers wait for its end, because no further poll may follow."""
+
 QUIET_S: Final = 5.0
 """How long a recalled directory is not delegated again. Each further recall doubles that."""
 

@@ -283,6 +283,9 @@ GIVE_UP_FORMAT: Final = 34
 OWNED_TRASH_FORMAT: Final = 34
 """From this format on, a token may restore the entries of the trash that its user owns."""
 
+BRIEF_LEASES_FORMAT: Final = 34
+"""From this format on, a holder of delegations can ask for a lease that it need not end."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

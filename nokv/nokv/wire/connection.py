@@ -84,6 +84,8 @@ QUIET_MAX_S: Final = 3.0
 """A node is suspect after so much silence. It grows while the node answers only pings."""
 SLOW_MAX_S: Final = 7.5
 """Timeouts grow with a node's delay up to this one, because pings and retries add to its load."""
+PATIENCES_PER_ATTEMPT: Final = 3
+"""A request to a crowded node is repeated after so many times its `patience_s`."""
 
 _WRITE_BUFFER_BYTES: Final = 1024 * 1024
 
@@ -141,7 +143,9 @@ class RpcConnection(asyncio.Protocol):
         self.format = 0
         """The newest state format that the node certainly supports."""
         self.news: HelloReply | None = None
-        """The node's last announcement of other members, or of a new format."""
+        """The node's last announcement of other members, another patience, or a new format."""
+        self.patience_s = 0.0
+        """How long the node may be silent because it is crowded with clients; otherwise 0."""
         self.on_news: Callable[[], object] = lambda: None
         self.on_silence: Callable[[], object] = lambda: None
         """Called repeatedly while calls or streams wait, and the node is unusually quiet."""
@@ -321,8 +325,8 @@ class RpcConnection(asyncio.Protocol):
         return len(self._streams)
 
     def attempt_s(self, usual_s: float) -> float:
-        """Return the timeout of a request that is then repeated. A slow node gets longer."""
-        return max(usual_s, 4 * self._took_s)
+        """Return the timeout of a request that is then repeated. A busy node gets longer."""
+        return max(usual_s, 4 * self._took_s, PATIENCES_PER_ATTEMPT * self.patience_s)
 
     async def call(self, body: RequestBody, *, timeout_s: float = 30.0) -> ResponseBody:
         """Send one request and return its answer.
@@ -471,7 +475,7 @@ class RpcConnection(asyncio.Protocol):
         return answer
 
     def _patience_s(self, waited_s: float) -> float:
-        return max(QUIET_MIN_S, 2 * self._took_s, min(QUIET_MAX_S, waited_s))
+        return max(QUIET_MIN_S, 2 * self._took_s, self.patience_s, min(QUIET_MAX_S, waited_s))
 
     def _measure(self, call: _Call) -> None:
         """Note how long a node has kept a call waiting, while it was certainly alive."""
@@ -552,6 +556,8 @@ class RpcConnection(asyncio.Protocol):
     def _answer(self, payload: bytes) -> None:
         response = response_codec.decode(payload)
         body = response.body
+        if isinstance(body, HelloReply):
+            self.patience_s = body.patience_ms / 1000
         call = self._settle(response.id)
         if call is None and response.id in self._streams:
             self._stream(response.id, body, len(payload))

@@ -11,7 +11,13 @@ from enum import IntEnum
 from typing import Annotated
 
 from nokv.types.delegations import Name
-from nokv.types.formats import NAME_LEASES_FORMAT, READER_FORMAT, RETENTION_FORMAT, since
+from nokv.types.formats import (
+    BRIEF_LEASES_FORMAT,
+    NAME_LEASES_FORMAT,
+    READER_FORMAT,
+    RETENTION_FORMAT,
+    since,
+)
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
@@ -262,6 +268,8 @@ class PollRecalls(Strict, frozen=True, tag=21):
     """End the lease instead: the holder has stopped using its memory."""
     names: Annotated[tuple[Name, ...], since(NAME_LEASES_FORMAT)] = ()
     """Names of directories that the holder's kernel has just got from memory. They need leases."""
+    is_brief: Annotated[bool, since(BRIEF_LEASES_FORMAT)] = False
+    """Ask for BRIEF_LEASE_S. Only a holder without a lease may, because this replaces the last."""
 
 
 class OpenStore(Strict, frozen=True, tag=22):
@@ -447,6 +455,8 @@ class HelloReply(Lenient, frozen=True, tag=1):
     """Whether this node refuses connections that have neither a token nor a certificate."""
     token_clients: int = 0
     """The token's own limit of clients, or 0."""
+    patience_ms: int = 0
+    """How long this node may be silent because it has so many clients; 0 with few."""
 
 
 class ErrorReply(Lenient, frozen=True, tag=8):

@@ -96,6 +96,8 @@ STATUS_PAUSE_S: Final = 0.1
 """Pause before the leader is searched again, because the last one has stepped down."""
 OVERLOAD_ATTEMPTS: Final = 4
 """The pause after a refusal for load is that after so many further attempts."""
+CROWDED_ATTEMPTS: Final = 6
+"""Among crowded nodes, the search for a leader begins with the pause after so many attempts."""
 
 PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 """Errors of a read that may succeed at another node or a little later."""
@@ -329,6 +331,11 @@ class Router:
         """All known nodes."""
         return tuple(self._nodes)
 
+    @property
+    def patience_s(self) -> float:
+        """How long the most crowded of the connected nodes may be silent; 0 in a small cluster."""
+        return max((live.patience_s for node in self._nodes if (live := node.live)), default=0.0)
+
     def find_node(self, which: int | str) -> Node:
         """Return a node by its number or address.
 
@@ -488,7 +495,7 @@ class Router:
 
     async def _find_forever(self) -> None:
         began = asyncio.get_running_loop().time()
-        attempt, wait_s = 0, CONNECT_TIMEOUT_S
+        attempt, wait_s = CROWDED_ATTEMPTS if self.patience_s else 0, CONNECT_TIMEOUT_S
         while True:
             self.credential.check()
             if self._leader is None:
@@ -675,6 +682,16 @@ class Router:
             self.connections.open_all(self.nodes)
         return best
 
+    def _spare_leader(self, chosen: RpcConnection | None) -> RpcConnection | None:
+        """Replace a crowded leader with a follower, whose reads share their confirmations."""
+        if chosen is None or chosen is not self.leader or not chosen.patience_s:
+            return chosen
+        now_s = asyncio.get_running_loop().time()
+        usable = (
+            one.live for one in self._nodes if not one.is_silent and one.rest_until_s <= now_s
+        )
+        return self._rng.choice([one for one in usable if one and one is not chosen] or [chosen])
+
     async def query(self, query: Query, timeout_s: float, node: Node | None = None) -> QueryReply:
         """Return the answer to a read from any node, or only from `node`.
 
@@ -690,6 +707,8 @@ class Router:
         is_past = bool(getattr(query.read, "at_version", 0))
         leases = type(query.read) is Lookup and query.read.lease
         connection = self.pick(is_past=is_past, leases=leases) if node is None else node.live
+        if node is None and not leases:
+            connection = self._spare_leader(connection)
         if connection is not None and not self.throttle.gap_s:
             try:
                 reply = await _attempt(connection, query, timeout_s)
@@ -851,8 +870,9 @@ class Router:
 
         for number in range(1, PINGS_MAX + 1):
             if await is_silent():
+                timeout_s = max(number * PING_TIMEOUT_S, connection.patience_s / 4)
                 with suppress(NokvError):
-                    await connection.call(Ping(), timeout_s=number * PING_TIMEOUT_S)
+                    await connection.call(Ping(), timeout_s=timeout_s)
             if not await is_silent():
                 return False
             node.is_silent = True

@@ -35,7 +35,7 @@ from nokv.errors import (
     WindowFull,
 )
 from nokv.types.commands import COMMAND_FORMAT, Command, ExpireSession, LeaseUploads, OpenSession
-from nokv.types.limits import SESSION_TTL_NS_MAX, STAGES_MAX, UPLOAD_WINDOW
+from nokv.types.limits import SESSION_TTL_NS_DEFAULT, SESSION_TTL_NS_MAX, STAGES_MAX, UPLOAD_WINDOW
 from nokv.types.results import Leased, Result, SessionOpened
 from nokv.types.values import Caller, Marks
 from nokv.wire.codec import encode_command, failure_of, result_codec
@@ -53,6 +53,8 @@ DRIFT_PARTS: Final = 1000
 """... and a thousandth of that time earlier, which exceeds the drift between two clocks."""
 
 RENEWALS_PER_TTL: Final = 6
+CROWDED_RENEWALS_PER_TTL: Final = 3
+"""While a node has thousands of clients, whose renewals would take much of the leader's time."""
 STANDBY_S: Final = 10.0, 30.0
 """At a random age in this range, a session connects to all nodes. After an election, the handshakes
 of thousands of clients would take longer than their sessions last."""
@@ -100,9 +102,10 @@ class Session:
         self._renewed = asyncio.Event()
         self._keeper: asyncio.Task[None] | None = None
         self.stream.on_dead = self._die
-        self._keeper = asyncio.get_running_loop().create_task(
-            self._keep_alive(), name=f"nokv-session-{opened.session:x}"
-        )
+        loop = asyncio.get_running_loop()
+        self._keeper = loop.create_task(self._keep_alive(), name=f"nokv-session-{opened.session:x}")
+        standby = loop.call_later(rng.uniform(*STANDBY_S), router.connect_to_all)
+        self._keeper.add_done_callback(lambda _: standby.cancel())
 
     @classmethod
     async def open(
@@ -188,13 +191,16 @@ class Session:
             self._dead = error
             self.ended.set()
 
+    def _interval_s(self) -> float:
+        """Return the time between two renewals. A short session has none to spare."""
+        if self._router.patience_s and self.ttl_ns >= SESSION_TTL_NS_DEFAULT:
+            return self.ttl_ns / 1e9 / CROWDED_RENEWALS_PER_TTL
+        return self.ttl_ns / 1e9 / RENEWALS_PER_TTL
+
     async def _keep_alive(self) -> None:
-        interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
-        standby_ns = self._clock_ns() + 1e9 * self._rng.uniform(*STANDBY_S)
         early_s = 0.0
         while self.valid:
-            if self._clock_ns() >= standby_ns:
-                self._router.connect_to_all()
+            interval_s = self._interval_s()
             pause_s = (
                 min(interval_s, LEASE_POLL_S)
                 if self.read_versions.waiting_for_lease

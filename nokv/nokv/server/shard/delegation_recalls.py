@@ -23,6 +23,7 @@ from nokv.state.machine import StateMachine
 from nokv.state.store.delegations import EVERYTHING, Blocked, Recall
 from nokv.types.commands import Op
 from nokv.types.delegations import (
+    BRIEF_LEASE_S,
     DELEGATIONS_MAX,
     LEASE_S,
     QUIET_MAX_S,
@@ -36,6 +37,7 @@ from nokv.wire.rpc import PollRecalls, RecallsReply
 
 GRANTED_S: Final = LEASE_S * 1.01
 """How long the leader counts a lease. Clocks of two machines may differ by a hundredth in speed."""
+BRIEFLY_S: Final = BRIEF_LEASE_S * 1.01
 
 PARKED_S: Final = 0.5
 """How long a poll waits for a recall. Two polls and two ticks must fit into a lease."""
@@ -95,7 +97,7 @@ class Recalls:
         self._blind_until_s: float | None = None
         """When all leases of earlier leaders are over. None: this node does not lead."""
         self._leases: OrderedDict[int, _Lease] = OrderedDict()
-        """By holder, in the order in which they expire."""
+        """By holder, in the order of their polls. So a brief one may remain after its end."""
         self._parked: OrderedDict[int, Caller] = OrderedDict()
         """The polls without an answer, in the same order."""
         self._of_token: Counter[int] = Counter()
@@ -244,7 +246,8 @@ class Recalls:
             if old is not None:
                 self._end_lease(poll.holder)
             self._of_token[token] += 1
-            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, user)
+            length_s = BRIEFLY_S if poll.is_brief else GRANTED_S
+            lease = _Lease(poll.number, poll.cursor, self._now_s() + length_s, user)
             self._leases[poll.holder], self._parked[poll.holder] = lease, call
             if not poll.waits or self._news(poll.holder, lease) != ():
                 self._answer(poll.holder)

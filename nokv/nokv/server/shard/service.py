@@ -274,6 +274,7 @@ class Service:
         self.read_turns: Final = Turns(now_s, lambda: port.between_entries)
         """The confirmed reads of clients without a token."""
         self._told: object = None
+        self.patience_ms = 0
         self._checkpoint_calls: list[Call] = []
         """Requests at the leader that wait for the checkpoint in flight."""
         self.is_closing = False
@@ -301,9 +302,9 @@ class Service:
         return self._greeting()
 
     def news(self) -> HelloReply | None:
-        """Return the answer to a hello, once after each change of members, format or shards."""
+        """Return the answer to a hello after a change of members, format, shards or patience."""
         told = self._told
-        self._told = self._group.members, self._machine.format, self.is_sharded
+        self._told = self._group.members, self._machine.format, self.is_sharded, self.patience_ms
         return None if told == self._told else self._greeting()
 
     def _greeting(self) -> HelloReply:
@@ -317,6 +318,7 @@ class Service:
             volume and self._with_settings(volume),
             self._machine.format,
             self.is_sharded,
+            patience_ms=self.patience_ms,
         )
 
     @property

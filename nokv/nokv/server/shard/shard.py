@@ -46,6 +46,7 @@ from nokv.server.datadir import (
     state_path,
 )
 from nokv.server.net.admin_auth import AdminAuth
+from nokv.server.net.crowd import patience_ms
 from nokv.server.net.handoff import HandoffReceiver, HandoffSender, Port, report
 from nokv.server.net.keyring_exchange import complete_keyring
 from nokv.server.net.own_node import OwnNode
@@ -681,6 +682,8 @@ class Shard:
         self.service.streaming.tick()
 
     def _announce(self) -> None:
+        served = len(self.rpc.connections) - len(self.rpc.strangers)
+        self.service.patience_ms = patience_ms(served, self.service.patience_ms)
         if (news := self.service.news()) is not None:
             self.rpc.announce(news)
 

@@ -52,6 +52,7 @@ from nokv.client.cluster.continuous_backup import flush
 from nokv.client.fs import AsyncClient
 from nokv.client.versions.moments import set_history
 from nokv.objects.layout import BLOCKS_PREFIX, parse_name
+from nokv.server.net import crowd
 from nokv.server.shard.machine import MachinePort
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.mount_caches import SetMountCaches
@@ -93,6 +94,7 @@ class Choices:
         self.has_watchers = rng.random() < 0.4
         self.mappers = rng.choice((0, 0, 0, 1, 2))
         self.calm = rng.choice((1, 10)) if self.has_write_back else 1
+        self.is_crowded = random.Random(self.faults_s).random() < 0.25
 
     def __str__(self) -> str:
         return ", ".join(f"{name}={value:.3g}" for name, value in vars(self).items())
@@ -105,6 +107,8 @@ class Scene:
         log.info("%s\n%s", choices, {name: shrunk[name] for name in shrunk.keys() - limits.SIZES})
         limits.shrink(shrunk)
         simulated.SEGMENT_BYTES = rng.choice((4, 16)) << 10
+        if choices.is_crowded:
+            crowd.PATIENCE_MS = {2: 2000}
         simulate_system(loop, random.Random(rng.getrandbits(64)))
         delay_reads(random.Random(rng.getrandbits(64)))
         settings = SETTINGS | {

@@ -7,6 +7,7 @@ import random
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 from tests import waiting
 from tests.unit.client.loopback import CLUSTER, Cluster, Node, client, cluster
 
@@ -534,5 +535,47 @@ def test_timeouts_follow_the_delay_of_a_node() -> None:
                 await fs.utime("/a")
             del node.handle
             assert [one > 10 for one in allowed_s] == [False, True, False]
+
+    asyncio.run(main())
+
+
+def test_a_client_is_patient_only_while_a_node_is_crowded() -> None:
+    async def main() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            await fs.mkdir("/a")
+            node, router, allowed_s = running.nodes[0], fs.core.router, []
+
+            def handle(call, body):
+                if type(body) is Propose:
+                    allowed_s.append(call.deadline_s - call.arrived_s)
+                Node.handle(node, call, body)
+
+            node.handle = handle
+            for patience_s in (0, 8, 0):
+                node.server.announce(replace(node.hello(None), patience_ms=1000 * patience_s))
+                await _until(lambda wanted_s=patience_s: router.patience_s == wanted_s)
+                await fs.utime("/a")
+                assert (router.leader._patience_s(0.0) >= 8) == bool(patience_s)
+            del node.handle
+            assert [one > 20 for one in allowed_s] == [False, True, False]
+
+    asyncio.run(main())
+
+
+def test_reads_spare_a_crowded_leader_while_a_follower_answers() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.mkdir("/a")
+            router, leader = fs.core.router, running.leader
+            router.connect_to_all()
+            await _until(lambda: all(node.live for node in router.nodes))
+            router.leader.patience_s, before = 2.0, len(leader.reads)
+            for _ in range(10):
+                await fs.stat("/a")
+            assert len(leader.reads) == before
+            for node in router.nodes:
+                node.is_silent = node.live is not router.leader
+            await fs.stat("/a")
+            assert len(leader.reads) == before + 1
 
     asyncio.run(main())

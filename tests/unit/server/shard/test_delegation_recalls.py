@@ -22,6 +22,7 @@ from nokv.server.shard.leader_duties import TICK_MS
 from nokv.state.store import delegations as store
 from nokv.types.commands import Op, SetAttr
 from nokv.types.delegations import (
+    BRIEF_LEASE_S,
     LEASE_S,
     QUIET_S,
     Delegate,
@@ -218,7 +219,7 @@ class Holder:
 
     def _poll(self) -> None:
         world, sent_ns = self._world, self._now_ns()
-        poll = self._delegations.poll(sent_ns)
+        poll = self._delegations.poll(sent_ns, may_be_brief=self._random.random() < 0.5)
         self._polling = 0 if poll.is_last else poll.number
         world.counts["idle"] += poll.is_last
 
@@ -228,7 +229,10 @@ class Holder:
                     world.counts["dropped all"] += reply.directories is None
                     self._delegations.polled(reply, sent_ns)
                     self.check()
-                self._poll()
+                if poll.is_brief:
+                    self._polling = 0
+                else:
+                    self._poll()
 
         def answer(reply: object) -> None:
             if world.now_s >= self._cut_until_s:
@@ -324,6 +328,25 @@ def test_an_idle_mount_stops_using_its_memory_before_it_leaves(uses: int, polls:
     assert not delegations.has_lease(polls * step_ns)
 
 
+def test_a_brief_lease_delays_a_writer_only_until_its_end() -> None:
+    world, at = settled()
+    world.poll(1, is_brief=True)
+    world.change(at)
+    world.run(WAIT_MAX_S)
+    (waited_s,) = world.waits_s
+    assert BRIEF_LEASE_S < waited_s < LEASE_S / 2
+
+
+@pytest.mark.parametrize(("uses", "is_brief"), [(1, True), (100, False)])
+def test_only_a_seldom_used_mount_without_a_lease_polls_briefly(uses: int, is_brief: bool) -> None:
+    delegations = Delegations(1, 5, lambda _: None)
+    assert not any(delegations.has_lease(0) for _ in range(uses))
+    assert delegations.poll(0, may_be_brief=True).is_brief == is_brief
+    delegations.polled(RecallsReply(1, ()), 0)
+    assert not copy(delegations).poll(1, may_be_brief=True).is_brief
+    assert delegations.has_lease(int(BRIEF_LEASE_S * 1e9)) != is_brief
+
+
 def test_readers_cannot_starve_a_writer() -> None:
     world, at = settled()
     recalled, other = (Delegate(one.view, one.inode, 2) for one in world.directories[:2])
@@ -409,6 +432,7 @@ QUICK = test_a_holder_that_answers_delays_a_writer_by_two_commits
 LEFT = test_a_holder_that_has_left_delays_nobody_unless_it_is_back
 DEAF = test_a_holder_that_gets_no_answers_delays_a_writer_by_one_lease
 STARVES = test_readers_cannot_starve_a_writer
+BRIEF = partial(test_only_a_seldom_used_mount_without_a_lease_polls_briefly, 1, is_brief=True)
 RULES = {
     "wait for holders": Rule(FINISHED, "not holders or", "True or", simulations),
     "wait for the acknowledgement": Rule(FINISHED, "lease.cursor < version", "0", simulations),
@@ -430,6 +454,10 @@ RULES = {
     "lease expires": Rule(Delegations.has_lease, "now_ns <", "0 <", simulations),
     "lease counts from sending": Rule(
         Delegations.polled, "sent_ns +", "10**9 + sent_ns +", simulations
+    ),
+    "brief lease is brief": Rule(Delegations.poll, "_ns = BRIEF_NS", "_ns = LEASE_NS", BRIEF),
+    "only a pause ends briefly": Rule(
+        Delegations.poll, "self._lease_until_ns <= now_ns and ", "", BRIEF
     ),
     "holder drops recalled": Rule(Delegations.polled, "self.end(at)", "False", simulations),
     "holder drops all": Rule(Delegations.polled, "list(self._grants)", "[]", simulations),
