@@ -104,4 +104,5 @@ from nokv.client.pieces.write import SHARED_BYTES_MIN, earlier_ranks, has_damage
 from nokv.client.sync import own_client
 from nokv.client.training import leases
 from nokv.client.training.checkpoints import check_retention, step_path
+from nokv.client.training.large_jobs import job_ranks, prepare_save, preparing_delay_s
 from nokv.client.datasets.dataset_files import OUTAGE_S, DatasetFiles

@@ -50,6 +50,7 @@ from nokv.client.sync_files import (
 from nokv.client.tokens import Tokens
 from nokv.client.training.checkpoints import Checkpoints
 from nokv.client.training.drafts import Drafts
+from nokv.client.training.large_jobs import job_config, job_ranks
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
 from nokv.client.versions.history_view import fixed
@@ -62,7 +63,7 @@ from nokv.errors import InvalidArgument, Remedy, Stale, Unavailable
 from nokv.objects.cache.disk import find_cache
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
-from nokv.wire.secret import find_token
+from nokv.wire.secret import find_token, is_scoped
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -982,20 +983,15 @@ class _SharedClient(Client):
         """Do nothing, because other objects use the connection. It ends with the last of them."""
 
 
-def job_config(ranks: int) -> ClientConfig:
-    """Return the settings of one of so many ranks, which all need the leader at the same moment."""
-    return ClientConfig(deadline_s=ClientConfig().deadline_s + ranks // 100)
-
-
 def own_client() -> Client:
     """Return the client of the default cluster that the objects of this process share."""
     (addresses, cluster_id), token = find_cluster(None, ""), find_token()
-    size = os.environ.get("WORLD_SIZE") or os.environ.get("SLURM_NTASKS", "")
-    config = job_config(int(size)) if size.isdecimal() and len(size) < 8 else None
+    secret = token if isinstance(token, str) else token.first
+    ranks = job_ranks()
+    config = job_config(ranks, has_token=is_scoped(secret.encode())) if ranks > 1 else None
     connecting = functools.partial(
         connect, addresses, cluster_id=cluster_id, token=token, config=config
     )
-    secret = token if isinstance(token, str) else token.first
     settings = frozenset(one for one in os.environ.items() if one[0].startswith("NOKV_"))
     key = addresses, cluster_id, secret, own_caller(), settings
     return _SharedClient(_share(key, connecting), _itself)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import random
+import threading
 import warnings
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -20,7 +23,11 @@ from nokv.client.inner import (
     check_retention,
     decode_fields,
     encode_fields,
+    job_ranks,
     own_client,
+    prepare_save,
+    preparing_delay_s,
+    run_with,
     step_path,
 )
 from nokv.errors import InvalidArgument, NotFound
@@ -79,6 +86,11 @@ class Checkpoints:
         self._saving: Background | None = None
         self._stager = Stager()
         self._warned: set[Path] = set()
+        # Programs give all ranks the same seed, so the shared generator would not spread them.
+        if (delay_s := preparing_delay_s(job_ranks(), random.Random())) is not None:
+            timer = threading.Timer(delay_s, _prepare_save, (self.fs, self.path))
+            timer.daemon = True
+            timer.start()
 
     def steps(self) -> list[int]:
         """Return the saved steps in ascending order."""
@@ -243,6 +255,11 @@ class Checkpoints:
             ranks.on_each(lambda: loading.read(state))
             ranks.on_each(loading.finish)
             return held.step
+
+
+def _prepare_save(fs: Client, path: str) -> None:
+    with suppress(OSError):  # the first save tries again, and reports it
+        run_with(fs, partial(prepare_save, path))
 
 
 def _metadata_of(reader: StorageReader) -> Metadata:

@@ -126,7 +126,7 @@ def show_requests(label, counters):
         print(f"  {label}:", ", ".join(f"{kind} {total[kind]}" for kind in sorted(total)))
 
 
-async def play(loop, cluster, machines, caches):
+async def prepare(cluster):
     cluster.start(*cluster.nodes)
     await asyncio.sleep(10)
     async with cluster._worker_client(cluster.addresses, cluster.identity.worker_token) as fs:
@@ -136,10 +136,10 @@ async def play(loop, cluster, machines, caches):
         await fs.mkdir("/run")
         await fs.mkdir("/logs")
     count_requests(lambda: cluster._configs[cluster.leader_or(1)].rpc.listen)
-    await Job(loop, cluster, machines, caches).run()
 
 
-def simulate(folder, machines, costs, caches):
+def simulate(folder, machines, costs, play, *, caches=True):
+    """Return the result of a coroutine function that takes a `Job`."""
     gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
     loop = BusyLoop(random.Random(1), costs)
     loop.network._usual_s = 0.0004  # a mean round trip of 1 ms
@@ -150,7 +150,12 @@ def simulate(folder, machines, costs, caches):
     simulated.SEGMENT_BYTES = 64 << 20
     cluster = simulated.Cluster(folder, loop, random.Random(1), settings={})
     cluster.is_old, cluster.store._errors, cluster.store._usual_s = False, 0.0, 0.015
-    loop.run_until_complete(loop.create_task(play(loop, cluster, machines, caches)))
+
+    async def run():
+        await prepare(cluster)
+        return await play(Job(loop, cluster, machines, caches))
+
+    return loop.run_until_complete(loop.create_task(run()))
 
 
 def main():
@@ -168,7 +173,7 @@ def main():
         f"costs: handshake {costs.handshake_s * 1e6:.0f} µs, socket {costs.socket_s * 1e6:.0f} µs"
     )
     with tempfile.TemporaryDirectory() as folder:
-        simulate(Path(folder), given.machines, costs, given.caches)
+        simulate(Path(folder), given.machines, costs, Job.run, caches=given.caches)
 
 
 if __name__ == "__main__":

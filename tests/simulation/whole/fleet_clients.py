@@ -11,14 +11,17 @@ from functools import partial
 from tests.simulation.whole.cluster import CLIENT
 from tests.simulation.whole.loop import CURRENT, Process
 
+from nokv.client.cluster.options import Options
 from nokv.client.datasets import manifest, stored_manifests
 from nokv.client.fs import AsyncClient
 from nokv.client.pieces.write import has_damage, write_pieces
-from nokv.client.sync import Client, job_config
+from nokv.client.sync import Client
 from nokv.client.training import leases
+from nokv.client.training.large_jobs import job_config, prepare_save, preparing_delay_s
 from nokv.wire.codec import decode_command
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Propose, Query
+from nokv_fuse.live.context import WAIT_S
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import ROOT_NODE, Who
 
@@ -109,8 +112,10 @@ class Rank(Member):
         self.number, self.ranks = number, ranks
 
     async def start(self):
-        """Send what `Dataset` sends. A machine's first rank fetches the manifest."""
+        """Do what a new `Checkpoints` and `Dataset` do. One rank a machine gets the manifest."""
         core, view = self.fs.core, self.fs.at("data")
+        if (delay_s := preparing_delay_s(self.ranks, core.rng)) is not None:
+            self._preparing = asyncio.create_task(self.prepare(delay_s))
         await core.start()
         snapshot = await leases.find_dataset(core, core.options, "data")
         if not self.number % RANKS:
@@ -119,6 +124,10 @@ class Rank(Member):
         await core.sources()
         await leases.keep_dataset(core, core.options, snapshot)
         await view.stat("/data")
+
+    async def prepare(self, delay_s):
+        await asyncio.sleep(delay_s)
+        await prepare_save("/run", self.fs)
 
     async def begin(self, step):
         """Send what rank 0 of `Checkpoints.save` sends for its plan."""
@@ -148,6 +157,7 @@ class Mount(Member):
 
     def __init__(self, cluster, machine, *, caches):
         super().__init__(cluster, machine, job_config(1))
+        self.fs = AsyncClient(self.fs.core, Options(WAIT_S))
         self._caches = caches
 
     async def start(self):

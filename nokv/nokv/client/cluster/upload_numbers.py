@@ -52,13 +52,17 @@ class UploadNumbers:
             NokvError: the errors of the lease command.
         """
         if self._next == self._end:
-            async with self._leasing:
-                while self._next == self._end:
-                    await self._lease(self._block, timeout_s)
+            await self.fill(timeout_s)
         number = self._next
         self._next += 1
         self._in_flight.add(number)
         return number
+
+    async def fill(self, timeout_s: float) -> None:
+        """Lease numbers, unless some are left. Raises the errors of the lease command."""
+        async with self._leasing:
+            while self._next == self._end:
+                await self._lease(self._block, timeout_s)
 
     def leased(self, block: Leased) -> None:
         """Add a leased block.

@@ -11,13 +11,14 @@ import asyncio
 import logging
 import re
 import stat
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
 from nokv.client import reserved
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.session import Session
 from nokv.client.datasets.manifest import Manifest
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import decode_name, join
@@ -31,10 +32,12 @@ from nokv.errors import (
     Stale,
 )
 from nokv.types.formats import MANIFEST_FORMAT
-from nokv.types.limits import CHUNK_BYTES
-from nokv.types.locks import LockConflict, LockKind, TestLock
+from nokv.types.limits import CHUNK_BYTES, SESSION_TTL_NS_DEFAULT
+from nokv.types.locks import LockConflict, LockKind, SetLock, TestLock
+from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr
 from nokv.types.views import SnapshotReply
+from nokv.wire.codec import checked
 
 log = logging.getLogger("nokv.client")
 
@@ -80,6 +83,27 @@ def _may_share(core: Core) -> bool:
     return not core.caller.token or core.router.token_clients > 0
 
 
+@asynccontextmanager
+async def _lock_in_short_session(core: Core, directory: Attr) -> AsyncIterator[None]:
+    """Hold a lock in a session of its own, which uses the same connections. Raises LockHeld."""
+    core = await core.shards.core(shard_of(directory.view, directory.inode))
+    deadline_s = core.options.deadline_s
+    session = await Session.open(
+        core.router,
+        ttl_ns=SESSION_TTL_NS_DEFAULT,
+        caller=core.caller,
+        timeout_s=deadline_s,
+        rng=core.rng,
+        clock_ns=core.clock_ns,
+    )
+    try:
+        op = SetLock(At(directory.view, directory.inode), LockKind.FLOCK, 1, write=True)
+        checked(await session.stream.submit(op, timeout_s=deadline_s))
+        yield
+    finally:
+        await session.close(deadline_s)
+
+
 class _Place:
     def __init__(self, core: Core, snapshot: SnapshotReply, key: str, outdated: bytes) -> None:
         self._fs = AsyncClient(core, core.options)
@@ -122,10 +146,16 @@ class _Place:
                 if (await self._own(self._directory)).inode != first.inode:
                     raise Stale("another client could not store {}", self._file)
                 with suppress(LockHeld):
-                    await stack.enter_async_context(fs.lock(self._directory, timeout_s=0))
+                    await stack.enter_async_context(self._lock(first))
                     return await self._load()
             await asyncio.sleep(core.rng.uniform(pause_s / 2, pause_s))
             pause_s = min(1.5 * pause_s, PAUSE_MAX_S)
+
+    def _lock(self, directory: Attr) -> AbstractAsyncContextManager[object]:
+        """Return the builder's lock. It outlives a dead builder by a usual session at most."""
+        if self._fs.core.config.session_ttl_s * 1e9 > SESSION_TTL_NS_DEFAULT:
+            return _lock_in_short_session(self._fs.core, directory)
+        return self._fs.lock(self._directory, timeout_s=0)
 
     async def fill(self, build: Callable[[], Awaitable[Manifest]]) -> Manifest:
         """Build the manifest, and store it if that is possible."""
