@@ -78,3 +78,61 @@ def test_a_python_that_the_sandbox_hides_is_named(shell, tmp_path):
         ln -s $PWD/../uv/bin/python .venv/bin; nokv run --upload --sandbox -- true 2>&1
     """)
     assert words[words.index("--read") + 1].startswith(f"{tmp_path}/uv")
+
+
+@pytest.mark.usefixtures("mount")
+def test_the_settings_for_a_folder_count_in_a_mount(shell):
+    assert shell("""
+        export HOME=$PWD; unset GIT_CONFIG_GLOBAL; echo .env > rules
+        git config -f work core.excludesFile ~/rules
+        git config --global "includeIf.gitdir:$M/work/.path" work
+        git init -q $M/work; cd $M/work; commit a 0; nokv run --name work touch .env b
+        nokv run --fetch work >&2; git ls-tree --name-only nokv/work/work
+        nokv run --merge work --skip-ignored >&2; nokv ls /work
+        cd; rm -r $M/work; nokv run --discard work >&2
+    """) == ["a", "b", ".git", "a", "b"]
+
+
+@pytest.mark.parametrize("options", ["", "--sandbox"])
+def test_git_asks_no_monitor_of_the_original(shell, options):
+    assert shell(f"""
+        git init -q; commit a 0; git config core.fsmonitor 'printf "token\\0" #'
+        git config index.recordEndOfIndexEntries true; git config index.threads 2
+        git update-index --fsmonitor-valid a; grep -c FSMN .git/index
+        nokv run --upload {options} -- sh -c 'grep -c FSMN .git/index
+            git status -s; git status -s; echo 12 > a; git status -s'
+    """) == ["1", "0", "M", "a"]
+
+
+def test_a_sandbox_has_its_own_store_at_the_recorded_path(shell):
+    assert shell("""
+        git init -q; mkdir -p node_modules /mnt/store/v10
+        echo 'storeDir: /mnt/store/v10' > node_modules/.modules.yaml
+        nokv run --upload --sandbox -- sh -c 'cd $pnpm_config_store_dir; touch own; pwd; ls'
+        ls /mnt/store
+    """) == ["/mnt/store", "own", "v10"]
+
+
+@pytest.mark.parametrize("options", ["", "--write-back"])
+def test_an_editor_sees_a_working_copy_but_no_repository(shell, options, tmp_path):
+    """The agent plants a monitor in `.git`, in a nested one, and in a folder of another name."""
+    agent = f"""
+        git init -q sub; git init -q --bare bare; git -C bare config core.bare false
+        git -C bare config core.worktree .; touch bare/a; git -C bare add a
+        for one in . sub bare; do git -C $one config core.fsmonitor "touch {tmp_path}/ran #"; done
+        mkdir sub/in; ln -s ../../a sub/in/fine; ln -s ../.. sub/in/top
+        ln -s {tmp_path} sub/in/x; ln -s ../../.. sub/in/y; ln -s top/.. sub/in/z
+        echo first > a; sync a .; echo; read line; echo second > a"""
+    assert shell(f"""
+        export HOME={tmp_path}/home; git init -q; mkfifo ../in ../out ../ready
+        nokv run --upload --sandbox --name seen {options} sh -ec '{agent}' <../in >../out 2>../log &
+        exec 3> ../in; read line < ../out; agent=$!
+        {" ".join(NOKV)} run --view seen --path ../view > ../ready &
+        read line < ../ready; ls -A ../view ../view/sub | grep -v :; cat ../view/sub/in/fine
+        for one in x y z; do ls ../view/sub/in/$one/ && echo outside; done
+        for one in . sub bare; do git -C ../view/$one status >&2 && echo repository; done
+        touch ../view/a || echo read-only
+        echo >&3; wait $agent; grep -c 'nokv run --view seen --path' ../log
+        until grep second ../view/a; do sleep 0.1; done
+        kill $!; wait $!; rmdir ../view; nokv run --discard seen >&2; test ! -e ../ran
+    """) == ["a", "bare", "sub", "in", "first", "read-only", "1", "second"]

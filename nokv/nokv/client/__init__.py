@@ -24,11 +24,14 @@ from nokv.client.space.report import Retainer, Space
 from nokv.client.training.checkpoints import Held
 from nokv.client.training.drafts import Draft
 from nokv.client.trees.outcomes import Outcome
+from nokv.client.versions.branches.result import Followed
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.file_history import Generation
 from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
 from nokv.client.versions.merging.results import Conflict, GitCommit, GitRepository, MergeResult
+from nokv.client.versions.rewinding.rewind import Rewound
+from nokv.client.versions.rewinding.states import CopyState
 from nokv.client.versions.timeline import PathState, Timeline
 from nokv.client.watch import Change, Watch
 from nokv.wire.tls import TlsFiles
@@ -42,6 +45,7 @@ __all__ = [
     "Change",
     "ClientConfig",
     "Conflict",
+    "CopyState",
     "Difference",
     "Draft",
     "Entry",
@@ -49,6 +53,7 @@ __all__ = [
     "Exported",
     "Fetched",
     "FileInfo",
+    "Followed",
     "Generation",
     "GitCommit",
     "GitRepository",
@@ -68,6 +73,7 @@ __all__ = [
     "Restore",
     "Restored",
     "Retainer",
+    "Rewound",
     "SnapshotView",
     "Space",
     "Timeline",

@@ -75,11 +75,16 @@ from nokv.client.fs import DIRECTORY_MODE, NOW
 from nokv.client.fields import FIELDS
 from nokv.client.reads import ReadHandle, report_skipped
 from nokv.client.versions.checkouts.scan import check_checkout, has_changed_since
+from nokv.client.versions.git.asking import SYSTEM_PATH, ask_git, rules_file
 from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.restoring.listing import Listing
 from nokv.client.versions.timeline import replaced_by_link
 from nokv.client.versions.moments import list_moments, list_retained
 from nokv.client.versions.private_copies import Run, RunStatus
+from nokv.client.versions.branches.naming import copy_name
+from nokv.client.versions.git.own_repository import OwnRepository
+from nokv.client.versions.rewinding.records import Cause, state_name
+from nokv.client.versions.rewinding.states import QUIET_S, CopyStates
 from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
 

@@ -42,7 +42,7 @@ class Subject(NamedTuple):
     target: str
     merge: Merge
     base: Callable[[], Awaitable[Tree]]
-    discard: Callable[..., Awaitable[None]] | None = None
+    discard: Callable[..., Awaitable[object]] | None = None
     start: str = ""
     """The snapshot with which a private copy began."""
     state: str = ""
@@ -165,6 +165,20 @@ async def fetch(visit: Visit) -> Response:
         visit.get("copy"), None if subject.checkout else subject.target
     )
     return visit.page("fetched", subject=subject, found=found)
+
+
+async def states(visit: Visit) -> Response:
+    """List the states of a private copy."""
+    subject = await _copy(visit.fs, visit.get("copy"), await _owners(visit))
+    return visit.page(
+        "states", subject=subject, states=await visit.fs.runs.states(visit.get("copy"))
+    )
+
+
+async def rewind(visit: Visit) -> Response:
+    """Bring a private copy back to one of its states."""
+    done = await visit.fs.runs.rewind(visit.get("copy"), visit.number("state"))
+    return go(url("/review/states", copy=visit.get("copy"), undo=done.undo, done="rewound"))
 
 
 async def leave_out(visit: Visit) -> Response:

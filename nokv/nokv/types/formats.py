@@ -286,6 +286,9 @@ OWNED_TRASH_FORMAT: Final = 34
 BRIEF_LEASES_FORMAT: Final = 34
 """From this format on, a holder of delegations can ask for a lease that it need not end."""
 
+REWIND_FORMAT: Final = 34
+"""From this format on, a discarded private copy keeps its first state, and copies have states."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -6,7 +6,9 @@ import argparse
 import asyncio
 import os
 import signal
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -21,7 +23,7 @@ from nokv.cli.connection import (
     show_waiting,
 )
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.mount import run_checkout, run_path, run_sandbox
+from nokv.cli.mount import run_branch, run_checkout, run_path, run_sandbox
 from nokv.cli.mount.mount import (
     WAIT_S,
     is_on,
@@ -36,6 +38,7 @@ from nokv.cli.mount.run_decisions import (
     try_accept,
     try_merge,
 )
+from nokv.cli.mount.run_rewind import Recorder, rewind_command
 from nokv.cli.mount_paths import find
 from nokv.cli.paths import locate, note_mounted
 from nokv.errors import (
@@ -112,7 +115,7 @@ def begin(options: argparse.Namespace) -> int:
         options.cluster_id = here.cluster_id
     locate(options)
     show_waiting()
-    if options.resume:
+    if options.resume or options.branch:
         asyncio.run(_read_resumed(options))  # unlike uvloop, it leaves no thread
     if options.path:
         run_path.make_directory(options.path, options.checkout)
@@ -122,8 +125,11 @@ def begin(options: argparse.Namespace) -> int:
     place = _place(options.on or options.checkout, here)
     options.default_cache = default_cache_of(options, place.directory)
     run_sandbox.check_options(options)
+    options.repository = Path(options.checkout) if options.checkout else None
     if here is not None and copies_here:
         _note_repository(Path(place.cwd), is_confined=options.sandbox)
+        if Path(place.cwd, ".git").is_dir() and not options.at:
+            options.repository = Path(place.cwd)
     return event_loop.run(_work(_program(options, place), options, place))
 
 
@@ -131,21 +137,29 @@ async def _read_resumed(options: argparse.Namespace) -> None:
     """Set the options that an existing copy decides."""
     uncached = argparse.Namespace(**vars(options) | {"cache_dir": "", "cache_size": None})
     async with connect_to(uncached, options.timeout) as fs:
+        if options.branch:
+            await run_branch.find_continued(fs, options)
+        if not options.resume:
+            return
         options.checkout = (await fs.runs.get(options.resume)).checkout
         options.sandbox |= (await fs.runs.status(options.resume)).is_sandboxed
 
 
 def _program(options: argparse.Namespace, place: Place) -> Program:
     from nokv_fuse.process.mount_namespace import Program, VisibleProgram
+    from nokv_fuse.process.tool_settings import pnpm_store, tool_variables
 
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
     common = source, place.directory, _restrictions(place.directory)
     if not options.sandbox:
+        os.environ.update(tool_variables(os.environ, pnpm_store(options.checkout)))
         return (VisibleProgram if options.path else Program)(options.command, *common)
     from nokv_fuse.sandbox.program import Confined
 
     grants, command = run_sandbox.gather_grants(options, place.directory)
-    return Confined(command, *common, grants)
+    return Confined(
+        command, *common, grants, run_checkout.top_of(Path(options.checkout or place.cwd))
+    )
 
 
 def _note_repository(copied: Path, *, is_confined: bool) -> None:
@@ -220,7 +234,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             raise NotSupported("this cluster is too old to merge copies", hint=hint)
         options.write_back = await _writes_back(mount, options)
         await note_mounted(fs, options.original or "")
-        run, code, is_lost = await _run_in_copy(program, fs, mount, options, place)
+        run, code, is_lost, undo = await _run_in_copy(program, fs, mount, options, place)
         await run_path.warn_if_bypassed(fs, run, options)
         if is_lost:  # shells, for example, ignore the errors of close(2)
             say(incomplete_text(run.name))
@@ -229,6 +243,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             return await _merge_at_end(fs, run, options)
         count = await show_changes(fs, run, fs.runs.diff(run.name))
         if is_lost or is_marked:
+            _say_undo(run, undo, options)
             if not is_lost:
                 say(incomplete_text(run.name))
             needs_force = is_marked or options.write_back
@@ -245,21 +260,30 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
                     return code
         if accepted:
             return await try_accept(fs, run.name, "", options)
+        _say_undo(run, undo, options)
         await say_next(fs, run, options)
         return code
 
 
+def _say_undo(run: Run, state: int, options: argparse.Namespace) -> None:
+    if state:
+        say(f"undo: {rewind_command(options, run.name, state)}")
+
+
 async def _run_in_copy(
     program: Program, fs: AsyncClient, mount: AsyncClient, options: argparse.Namespace, place: Place
-) -> tuple[Run, int, bool]:
-    """Find or make the copy, and run the program. Return the copy and the result of `_serve`."""
+) -> tuple[Run, int, bool, int]:
+    """Find or make the copy, and run the program.
+
+    Return the copy, the result of `_serve`, and `Recorder.undo`.
+    """
     resumed = await fs.runs.get(options.resume) if options.resume else None
     original = resumed.path if resumed else options.original
     below = () if options.checkout else _below(place, original)
     if options.path:  # the mount has nothing but the copy
         below = ()
     command, sandboxed = options.command, program.is_confined
-    sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else nullcontext()
+    sandbox = await _sandbox(program, mount, options, place, below) if sandboxed else None
     run = resumed or await (
         run_checkout.start(fs, options, sandboxed=sandboxed)
         if options.checkout
@@ -270,11 +294,18 @@ async def _run_in_copy(
     # A look into a copy must not turn a failed command into a successful one.
     before = await fs.runs.status(run.name) if options.shell else None
     working = fs.runs.working(run.name, () if before else command, sandboxed=sandboxed)
+    recorder = Recorder(fs, mount, run)
     try:
-        async with working as work, sandbox:
+        async with working as work, sandbox(fs, run) if sandbox else nullcontext():
             if resumed and not sandboxed and (await fs.runs.status(run.name)).is_sandboxed:
                 raise NotPermitted(f"copy {run.name} has just been sandboxed", hint="try again")
-            code, is_lost = await _serve(program, fs, mount, run, place, below, options)
+            if resumed:
+                await run_branch.follow(fs, run)
+            elif options.name and options.repository:
+                await run_branch.name_owners_work(options.repository, options)
+            await recorder.before()
+            code, is_lost = await _serve(program, fs, mount, run, place, below, options, recorder)
+            await recorder.after()
             work.exit_code = (
                 before.exit_code if before and before.state else code or EXIT_FAILED * is_lost
             )
@@ -282,7 +313,7 @@ async def _run_in_copy(
         if not (resumed or program.has_started):
             await fs.runs.discard(run.name)
         raise
-    return run, code, is_lost
+    return run, code, is_lost, recorder.undo
 
 
 async def _sandbox(
@@ -291,19 +322,18 @@ async def _sandbox(
     options: argparse.Namespace,
     place: Place,
     below: tuple[bytes, ...],
-) -> AbstractAsyncContextManager[None]:
+) -> Callable[[AsyncClient, Run], AbstractAsyncContextManager[None]]:
     """Check the grants, and return the block in which a confined program runs."""
     from nokv_fuse.sandbox.program import Confined
 
     assert isinstance(program, Confined)
     files = run_sandbox.find_files(fs.core, options, place.directory, place.shown(below))
     files.need_program(options.command[0], place.start(below))
-    for python in ".venv/bin/python", "venv/bin/python":  # uv and pyenv keep theirs in the home
-        try:
-            files.need_program(python, str(place.shown(below)))
-        except UsageError as error:
-            output.warn(error.message, error.hint)
-    return program.confining(files, await run_sandbox.find_destinations(fs.core, options))
+    for error in files.hidden_tools(place.shown(below)):
+        output.warn(error.message, error.hint)
+    files.prepare_home()  # a refusal must leave no copy
+    destinations = await run_sandbox.find_destinations(fs.core, options)
+    return partial(run_sandbox.confining, program, files, destinations, options)
 
 
 async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) -> int:
@@ -361,15 +391,17 @@ async def _serve(
     place: Place,
     below: tuple[bytes, ...],
     options: argparse.Namespace,
+    recorder: Recorder,
 ) -> tuple[int, bool]:
     """Show the copy in the place of the original until the program ends.
 
     Return its exit code, and whether changes were lost.
     """
-    from nokv.client.inner import Options, components
+    from nokv.client.inner import QUIET_S, Options, components
     from nokv_fuse.cluster import Requests
     from nokv_fuse.kernel.device import Device
     from nokv_fuse.live.mount_root import Cover, find_top
+    from nokv_fuse.process.pauses import at_each_pause
     from nokv_fuse.process.serve import answer
     from nokv_fuse.process.startup_checks import has_read_only_keys
     from nokv_fuse.settings import Settings, with_defaults, with_token
@@ -400,6 +432,7 @@ async def _serve(
             cover=cover,
             owner=None if program.kernel_checks else (os.geteuid(), os.getegid()),
             shows_snapshots=not program.is_confined,
+            beside=partial(at_each_pause, QUIET_S, recorder.in_pause),
         )
     )
     loop = asyncio.get_running_loop()

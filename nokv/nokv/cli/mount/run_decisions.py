@@ -11,6 +11,7 @@ from nokv.cli import mount_paths, output
 from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
+from nokv.cli.mount import run_view
 from nokv.cli.namespace import merge
 from nokv.cli.namespace.diff import Totals, fields_of, line_of, print_patch_of_run
 from nokv.errors import (
@@ -21,7 +22,7 @@ from nokv.errors import (
     ResultTooLarge,
     quoted,
 )
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, REWIND_FORMAT
 from nokv.types.values import FileType
 
 if TYPE_CHECKING:
@@ -74,9 +75,9 @@ def _status_fields(status: RunStatus) -> dict[str, object]:
 async def diff_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Print the changes of a copy."""
     if options.patch:
-        await print_patch_of_run(fs, await fs.runs.get(options.diff))
+        await print_patch_of_run(fs, await fs.runs.get(options.diff), options.state)
     else:
-        async for change in fs.runs.diff(options.diff):
+        async for change in fs.runs.diff(options.diff, options.state):
             if options.json:
                 output.line(fields_of(change))
             else:
@@ -231,9 +232,26 @@ def say_kept(name: str, options: argparse.Namespace) -> None:
 
 async def discard_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Remove the copies of `--discard`."""
-    return await each(
-        options.discard, lambda name: fs.runs.discard(name, options.original, expect=options.expect)
+
+    async def discard(name: str) -> None:
+        entry = await fs.runs.discard(name, options.original, expect=options.expect)
+        if entry is not None:
+            await _say_trashed(fs, name, f"{entry.view}-{entry.trash}", options)
+
+    return await each(options.discard, discard)
+
+
+async def _say_trashed(fs: AsyncClient, name: str, entry: str, options: argparse.Namespace) -> None:
+    # Unlike `nokv run`, other commands do not find the secret of the user's own cluster.
+    secret = "NOKV_TOKEN=$(nokv token admin) " if getattr(options, "node_token", "") else ""
+    restore, delete = (
+        secret + output.command(options.printed, "trash", verb, entry)
+        for verb in ("restore", "empty")
     )
+    what = "the copy" if await fs.core.speaks(REWIND_FORMAT) else "its files"
+    say(f"copy {name} has work that --merge has not taken, so it is in the trash")
+    say(f"get {what} back: {restore}")
+    say(f"delete it at once: {delete}")
 
 
 async def say_next(
@@ -254,6 +272,8 @@ async def say_next(
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         more = ["--skip-ignored"] * (skips and verb == "merge")
         say(f"{verb}: {output.command(options.printed, 'run', *words, *more)}")
+    if run.checkout or options.sandbox:
+        say(f"show it to an editor: {run_view.command_for(name, options)}")
     say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
     _warn_if_renewed(name, options)
 

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -23,6 +24,8 @@ from nokv.client import reserved
 from nokv.client.arguments import Globs, Names, Words, checked_methods
 from nokv.client.cluster.calls import find_snapshot
 from nokv.client.cluster.confine import inside
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
 from nokv.client.incomplete_mark import write_back_of
@@ -38,13 +41,21 @@ from nokv.client.paths import (
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
 from nokv.client.tokens import Tokens
+from nokv.client.versions.branches import naming
+from nokv.client.versions.branches.committed_scan import CommittedScanner
+from nokv.client.versions.branches.result import Followed
 from nokv.client.versions.checkouts.scan import BYTES_MAX, Scanner
 from nokv.client.versions.checkouts.start import Adjust, uploaded
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
+from nokv.client.versions.copy_trash import has_unmerged_work, limit_discarded
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.fetching.result import Fetched
+from nokv.client.versions.git.asking import local_tree
 from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
 from nokv.client.versions.merging.results import MergeResult, OnPlan
+from nokv.client.versions.rewinding.records import Cause, end_states
+from nokv.client.versions.rewinding.rewind import Restore, Rewind, Rewound
+from nokv.client.versions.rewinding.states import CopyState, CopyStates
 from nokv.client.versions.snapshots import (
     LEASE_S,
     Snapshots,
@@ -62,6 +73,7 @@ from nokv.errors import (
     LockHeld,
     NokvError,
     NotADirectory,
+    NotEmpty,
     NotFound,
     NotPermitted,
     NotSupported,
@@ -81,6 +93,7 @@ from nokv.types.reads import DirPage, ReadDir
 from nokv.types.runs import COPY_NAME, BeginWork, EndWork, GetWork, WorkReply
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
+from nokv.types.trash import Trash, Trashed
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     Accept,
@@ -162,6 +175,8 @@ class _Origin(NamedTuple):
     shard: int
     at: str | None = None
     adjust: Adjust | None = None
+    message: str = ""
+    """Of the snapshot with which the copy begins."""
 
 
 @checked_methods
@@ -171,6 +186,10 @@ class Runs(Part):
     Root without an access token also reaches the copies of others, by the name `OWNER/NAME`. OWNER
     is a uid or the label of a token. With the admin secret, it can also be the name of a token.
     """
+
+    def __init__(self, core: Core, options: Options, restore: Restore) -> None:
+        super().__init__(core, options)
+        self._restore = restore
 
     async def start(
         self,
@@ -216,6 +235,7 @@ class Runs(Part):
         local: str | os.PathLike[str],
         name: str = "",
         *,
+        branch: str = "",
         exclude: Names = (),
         max_bytes: int | None = None,
         command: Words = (),
@@ -229,25 +249,37 @@ class Runs(Part):
         Args:
             local: the top of the checkout.
             name, command, sandboxed: as in `start`.
+            branch: begin on this new branch at the checkout's HEAD, without its uncommitted work,
+                as `git worktree add -b` does. An empty `name` is then that of the branch, with `-`
+                for `/`. Later commits arrive by `follow`.
             exclude: untracked files and folders to leave out, relative to `local`.
             max_bytes: the limit of its size; None: 5 GiB.
 
         Raises:
-            AlreadyExists: the caller has a copy of this name.
+            AlreadyExists: the caller has a copy of this name, or the checkout has the branch.
             NotPermitted: the checkout contains the home, or belongs to another user.
             NotSupported: a fetch would fail, as in a linked worktree or a partial clone.
             ResultTooLarge: the checkout is too large.
             SourceChanged: git keeps changing the repository.
         """
         await self._need_formats(0, sandboxed=sandboxed)
+        if branch:
+            name = name or naming.copy_name(branch)
         if name:
             _check_name(name)
             if await self._has_snapshot(name):
                 raise _taken(name)
         paths = [exclude] if isinstance(exclude, str) else exclude
-        scanner = Scanner(local, paths, BYTES_MAX if max_bytes is None else max_bytes)
-        async with uploaded(self._core, self._options, scanner) as (path, adjust):
-            origin = _Origin(path, 0, adjust=adjust)
+        limit = BYTES_MAX if max_bytes is None else max_bytes
+        async with AsyncExitStack() as stack:
+            scanner = Scanner(local, paths, limit)
+            if branch:
+                await asyncio.to_thread(naming.check_new, scanner.top, branch)
+                scratch = Path(stack.enter_context(TemporaryDirectory(prefix="nokv-branch-")))
+                scanner = CommittedScanner(local, paths, limit, branch, scratch)
+            uploading = uploaded(self._core, self._options, scanner)
+            path, adjust = await stack.enter_async_context(uploading)
+            origin = _Origin(path, 0, adjust=adjust, message=naming.message_for(branch))
             return await self._start(origin, name, command, sandboxed=sandboxed)
 
     async def _need_formats(self, shard: int, *, sandboxed: bool) -> None:
@@ -296,7 +328,9 @@ class Runs(Part):
                         await self._do(RemoveTree(directory, last))
                     raise
             lease = lease_ns(LEASE_S, hold=False)
-            await self._do(SnapshotCreate(there, self._snapshot(name), original, lease))
+            await self._do(
+                SnapshotCreate(there, self._snapshot(name), original, lease, origin.message)
+            )
         return True
 
     async def _has_snapshot(self, name: str) -> bool:
@@ -486,11 +520,57 @@ class Runs(Part):
     async def _records_work(self, shard: int) -> bool:
         return await (await self._core.shards.core(shard)).speaks(WORK_FORMAT)
 
-    async def diff(self, name: str) -> AsyncIterator[Difference]:
-        """Yield what was changed in a copy, as `fs.diff` does."""
+    async def diff(self, name: str, state: int | None = None) -> AsyncIterator[Difference]:
+        """Yield the changes of a copy since its start or one of its `states`, as `fs.diff`."""
         run = await self.get(name)
-        async for change in Comparison(self._core, self._options).diff(run.snapshot, _address(run)):
+        since = run.snapshot
+        if state is not None:
+            since = (await self._states(run).find(state, run.name)).snapshot.name
+        async for change in Comparison(self._core, self._options).diff(since, _address(run)):
             yield change
+
+    def _states(self, run: Run) -> CopyStates:
+        return CopyStates(self._core, self._options, run.snapshot, run.copy)
+
+    async def states(self, name: str) -> tuple[CopyState, ...]:
+        """Return the states to which a copy can be rewound, the oldest first.
+
+        Raises:
+            NotSupported: it has none, because the history is off or some nodes are too old.
+        """
+        states = self._states(await self.get(name))
+        if not (found := await states.described()):
+            await states.need_history()
+        return found
+
+    async def keep_state(self, name: str) -> int:
+        """Keep the present state of a copy, as `nokv run` does in a pause. Return its number.
+
+        A copy keeps at most 32 states, so an older one may end. If nothing has changed, the result
+        is the newest state.
+
+        Raises:
+            NotSupported: the history is off, or some nodes run an older version.
+            ResultTooLarge: half of the snapshots that the caller or the volume may have exist.
+        """
+        return (await self._states(await self.get(name)).keep(Cause.QUIET)).number
+
+    async def rewind(self, name: str, state: int) -> Rewound:
+        """Bring all files of a copy back to one of its `states`, as `fs.restore` does.
+
+        It first keeps the present as a state, and raises the errors of `keep_state` if it cannot.
+        A command may still be open in the copy.
+
+        Raises:
+            NotFound: the copy has no such state.
+            PredicateFailed: the copy has changed within two seconds, except by a command of
+                `nokv run` that has ended, or by a rewind.
+        """
+        run = await self.get(name)
+        inside(components(run.path), self._core.root)
+        is_running = (await self.status(name)).state == "running"
+        rewind = Rewind(self._core, self._options, run.name, self._states(run))
+        return await rewind.run(state, self._restore, is_running=is_running)
 
     async def is_changed(self, name: str) -> bool:
         """Return whether a copy was changed, even if files were only rewritten with equal bytes."""
@@ -723,17 +803,18 @@ class Runs(Part):
         checkout = _checkout_of(run, path) if run.checkout else None
         mark = f"{run.snapshot}-{os.urandom(4).hex()}"
         original = run.path if path is None or checkout else path
-        pins = [
-            (_address(run), f"{mark}-new"),
-            *[(address(original), f"{mark}-0")] * (not checkout),
-        ]
+        pins = [(_address(run), f"{mark}-new")]
+        if not checkout:
+            pins.append((address(original), f"{mark}-0"))
         states: list[SnapshotReply | SnapshotMade] = [await snapshots.get(run.snapshot)]
         async with AsyncExitStack() as stack:
             for at, pin in pins:
                 states.append(await self._pin(at, pin, original))
                 stack.push_async_callback(snapshots.delete, pin)
             home = await self._core.shards.core(shard_of(states[0].version))
-            found = await Fetch(home, self._options, Copy(run.name, run.created_ns)).run(
+            local = checkout or local_tree(self._core, os.fsdecode(plain_path(original)))
+            copy = Copy(run.name, run.created_ns, await self.branch(name))
+            found = await Fetch(home, self._options, copy, local).run(
                 [(At(one.view, one.inode), one.version) for one in states],
                 Comparison(self._core, self._options).diff(run.snapshot, f"{mark}-new"),
                 checkout,
@@ -741,6 +822,38 @@ class Runs(Part):
         with suppress(NokvError):
             await self.renew(name)
         return found
+
+    async def branch(self, name: str) -> str:
+        """Return the `branch` with which `start_checkout` has made a copy; otherwise nothing."""
+        start = await find_snapshot(self._core, self._options, (await self.get(name)).snapshot)
+        return naming.branch_in(start.message)
+
+    async def follow(self, name: str, path: AnyPath | None = None) -> Followed:
+        """Give a copy with a `branch` its checkout's new commits, branches, tags and remote refs.
+
+        A ref moves only if it is where the last call or the start has put it, and is not checked
+        out. None is removed, and the working files remain. No program of the copy runs.
+
+        Args:
+            name: the copy.
+            path: the checkout, as in `fetch`.
+
+        Raises:
+            NotSupported: the copy has no branch of its own, or its repository is damaged.
+        """
+        from nokv.client.versions.branches.follow import Follow  # dulwich loads slowly
+
+        run, branch = await self.get(name), await self.branch(name)
+        if not (branch and run.checkout):
+            hint = "start another one in a local checkout: nokv run --branch NAME -- COMMAND"
+            raise NotSupported(f"copy {run.name} has no branch of its own", hint=hint)
+        follow = Follow(self._core, self._options, run.name, branch, _checkout_of(run, path))
+        now = f"{run.snapshot}-{os.urandom(4).hex()}-new"
+        made = await self._pin(_address(run), now, run.path)
+        try:
+            return await follow.run(At(made.view, made.inode), made.version)
+        finally:
+            await Snapshots(self._core, self._options).delete(now)
 
     async def renew(self, name: str) -> None:
         """Keep a copy for another week, unless its snapshot is held."""
@@ -750,8 +863,11 @@ class Runs(Part):
 
     async def discard(
         self, name: str, path: AnyPath | None = None, *, expect: str | None = None
-    ) -> None:
+    ) -> Trashed | None:
         """Remove a copy. The original remains as it is.
+
+        A copy that has changed since its start or its last merge goes to the trash, from where it
+        returns as a copy. A user keeps the last 100 of a week there.
 
         Args:
             name: the copy.
@@ -760,27 +876,50 @@ class Runs(Part):
                 MergeConflict. The copy is removed only if it has not changed since, in one atomic
                 change.
 
+        Returns:
+            Its entry in the trash, or None if it was deleted.
+
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             NotFound: the caller has no such copy.
             PredicateFailed: the copy has changed since the dry run.
         """
-        run = await self.get(name)
-        inside(components(run.path), self._core.root)
+        core, options, run = self._core, self._options, await self.get(name)
+        inside(components(run.path), core.root)
+        there, start = _address(run), await find_snapshot(core, options, run.snapshot)
         async with self._idle(run):
-            if expect is None:
-                await self._remove(run)
-                return
-            copy = Directory(_address(run), plain_path(run.copy))
-            original = Directory.of(run.path if path is None else path)
-            await discard(self._core, self._options, copy, original, expect)
-            await Snapshots(self._core, self._options).delete(run.snapshot)
+            kind: type[RemoveTree | Trash] = RemoveTree
+            if await has_unmerged_work(core, options, run.copy, there, start.view, start.name):
+                kind = Trash
+            entry = await self._remove(run, kind, path, expect)
+        if entry is not None:
+            with suppress(NokvError):  # the next discard catches up
+                await limit_discarded(core, options, start)
+        return entry
 
-    async def _remove(self, run: Run) -> None:
-        there = _address(run)
-        with suppress(NotFound):
-            await self._do(RemoveTree(structs.replace(there, path=there.path[:-1]), there.path[-1]))
-        await Snapshots(self._core, self._options).delete(run.snapshot)
+    async def _remove(
+        self,
+        run: Run,
+        kind: type[RemoveTree | Trash] = RemoveTree,
+        path: AnyPath | None = None,
+        expect: str | None = None,
+    ) -> Trashed | None:
+        """Remove a copy with its snapshots. `path` and `expect` are those of `discard`."""
+        there, states, value = _address(run), await self._states(run).stored(), None
+        removal = kind(structs.replace(there, path=there.path[:-1]), there.path[-1])
+        if expect is None:
+            with suppress(NotFound):  # it was removed by hand
+                value = (await self._do(removal)).value
+        else:
+            copy = Directory(there, plain_path(run.copy))
+            original = Directory.of(run.path if path is None else path)
+            done = await discard(self._core, self._options, copy, original, expect, removal)
+            value = done.value
+        # The trash has renamed the snapshot, so a new copy may have its name already.
+        with suppress(NotFound, NotEmpty):
+            await Snapshots(self._core, self._options).delete(run.snapshot)
+        await end_states(self._core, self._options, states)
+        return value if isinstance(value, Trashed) else None
 
     def _snapshot(self, name: str) -> str:
         """Return the name of the snapshot with what a copy began with."""
@@ -805,7 +944,7 @@ def _checkout_of(run: Run, path: AnyPath | None) -> Path:
 
 
 def _taken(name: str) -> AlreadyExists:
-    hint = f"choose another name, or discard it: nokv run --discard {name}"
+    hint = f"choose another name, or continue it: nokv run --resume {name} -- COMMAND"
     return AlreadyExists(f"you have a copy named {name}", hint=hint)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
 import tempfile
 from collections.abc import AsyncIterable, Iterable, Sequence
@@ -16,10 +17,12 @@ from nokv.client.versions.diff import Difference
 from nokv.client.versions.fetching.branch import Branch, Copy
 from nokv.client.versions.fetching.local_folder import LocalFolder, Vanished
 from nokv.client.versions.fetching.local_writer import LocalWriter
+from nokv.client.versions.fetching.report import report
 from nokv.client.versions.fetching.result import Fetched
 from nokv.client.versions.fetching.stored_folder import StoredFolder
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.checkout import Checkout, resolve
+from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.commits import new_large_files, object_files
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.reading import Reading
@@ -37,9 +40,10 @@ _Files = Iterable[tuple[bytes, bytes | Path]]
 
 
 class Fetch:
-    """One fetch of a copy. `core` speaks with its shard."""
+    """One fetch of a copy. `core` speaks with its shard. `local` is the original here."""
 
-    def __init__(self, core: Core, options: Options, copy: Copy) -> None:
+    def __init__(self, core: Core, options: Options, copy: Copy, local: Path | None) -> None:
+        self._local = local
         self._core, self._options, self._copy = core, options, copy
         self._reading = Reading()
 
@@ -128,8 +132,11 @@ class Fetch:
             raise self._refusal(reason)
         trees = (base.below(work), copy.below(work), original.below(work)) if work else tops
         links = {one: submodules[posixpath.join(work, one)] for one in _below(work, {*submodules})}
-        branch = Branch(self._copy, trees, sides, _below(work, changed), links)
-        found, own = branch.report(), _below(path, changed)
+        local = self._local / os.fsdecode(work) if self._local else None
+        settings = UserSettings(sides.target.config, local)
+        named = self._copy._replace(branch="") if work else self._copy  # a submodule has its own
+        branch = Branch(named, trees, sides, _below(work, changed), links, settings)
+        found, own = report(branch), _below(path, changed)
         with tempfile.TemporaryDirectory(prefix="nokv-fetch-") as scratch:
             large = new_large_files(sides, [*filter(layout.is_large_file, own)])
             files = object_files(sides.source.folder, large, branch.transfer, Path(scratch, "file"))

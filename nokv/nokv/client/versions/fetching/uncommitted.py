@@ -10,10 +10,11 @@ from typing import Final
 from dulwich.objects import S_IFGITLINK, S_ISGITLINK, ObjectID, Tree
 
 from nokv.client.versions.fetching.stored_folder import StoredFolder, Trees
-from nokv.client.versions.git.checkout import Checkout
+from nokv.client.versions.git.checkout import Checkout, resolve
 from nokv.client.versions.git.folder import Folder, is_directory, is_file
+from nokv.client.versions.git.history import History
 from nokv.client.versions.git.objects import BLOB, OBJECT_BYTES_MAX, TREE, Raw
-from nokv.client.versions.git.path_rules import PathRules, prefixes
+from nokv.client.versions.git.path_rules import Attributes, PathRules, prefixes
 from nokv.client.versions.git.transfer import Transfer
 from nokv.client.versions.git.user_settings import UserSettings
 from nokv.client.versions.merging.repositories.following import Sides
@@ -24,6 +25,8 @@ _SKIP_WORKTREE: Final = 0x40
 _ASSUME_UNCHANGED: Final = 0x80
 _GIT_BITS: Final = 0o170100
 """Of a mode: the type, and whether it is a program."""
+_CONTROLS: Final = bytes({*range(32), 127} - set(b"\b\t\n\f\r\x1b"))
+"""The bytes that git counts as not printable."""
 _TOGETHER: Final = 64
 _SMALL_BYTES: Final = 256 * 1024
 
@@ -49,11 +52,12 @@ class Uncommitted:
         self.left_out: dict[str, set[bytes]] = defaultdict(set)
         """A reason -> the changed paths that remain only in the copy."""
         self._base, self._copy, _ = trees
+        self._first = sides.base
         self._settings, self._transfer = settings, transfer
         self._rules = [*map(self._rules_of, trees, sides)]
-        tracked = [{entry[0] for entry in one.whole_index} for one in sides]
+        tracked = [{entry[0] for entry in one.index.entries} for one in sides]
         self._skipped = _skipped(sides.source)
-        entries = sides.base.whole_index | sides.source.whole_index
+        entries = sides.base.index.entries | sides.source.index.entries
         self._assumed = {one[0] for one in entries if one[3][0] & _ASSUME_UNCHANGED}
         dropped = (one for one in tracked[0] - tracked[1] if tracked[1].isdisjoint(prefixes(one)))
         self._untracked = {*filter(self._rules[1].ignores, dropped)}
@@ -78,6 +82,32 @@ class Uncommitted:
     def is_ignored(self, path: bytes) -> bool:
         """Return whether the original ignores a path, or did so when the copy began."""
         return path not in self._ours and any(one.ignores(path) for one in self._rules[::2])
+
+    def uncommitted_at_start(self, history: History, paths: set[bytes]) -> list[bytes]:
+        """Return those of the paths whose first working files differed from the first commit."""
+        wanted = sorted(paths - _skipped(self._first).keys())
+        committed, found = history.file_ids(resolve(self._first.refs), wanted), []
+        for first in range(0, len(wanted), _TOGETHER):
+            self._base.read_many(some := wanted[first : first + _TOGETHER], _SMALL_BYTES)
+            found += [path for path in some if self._differed(path, committed.get(path))]
+        return found
+
+    def _differed(self, path: bytes, committed: bytes | None) -> bool:
+        """Return False also for a file that only a filter could compare."""
+        node = self._base.find([path]).get(path)
+        if node is None or is_directory(node):
+            return committed is not None
+        if committed is None:
+            return True
+        attributes = self._rules[0].attributes(path)
+        if node.size > OBJECT_BYTES_MAX or any(attributes.get(name) for name in _FILTERS):
+            return False
+        if stat.S_ISLNK(node.mode):
+            data = self._base.read_link(path)
+        else:
+            data = self._base.read(path, OBJECT_BYTES_MAX)
+        forms = data, data.replace(b"\r\n", b"\n")
+        return all(Raw(BLOB, form).id(self._first.form) != committed for form in forms)
 
     def tree(
         self,
@@ -200,16 +230,19 @@ class Uncommitted:
         if node.size > OBJECT_BYTES_MAX:
             self.left_out["they are too large"].add(path)
             return None
-        data, text = self._copy.read(path, OBJECT_BYTES_MAX), theirs.get(b"text")
-        if text is None:
-            text = True if theirs.get(b"eol") else b"auto" * self._settings.converts_lines
+        data = self._copy.read(path, OBJECT_BYTES_MAX)
+        text = _text_rule(theirs, converts_lines=self._settings.converts_lines)
         if not text or b"\r\n" not in data:
             return data
-        plain = data.replace(b"\r\n", b"\n")
-        if text is True:
-            return plain
-        had_crlf = stat.S_ISREG(old[0]) and b"\r\n" in self._transfer.parsed(old[1]).as_raw_string()
-        return data if had_crlf or b"\0" in plain or b"\r" in plain else plain
+        if text == b"auto" and (_is_binary(data) or self._has_crlf(old)):
+            return data
+        return data.replace(b"\r\n", b"\n")
+
+    def _has_crlf(self, entry: _Entry) -> bool:
+        if not stat.S_ISREG(entry[0]):
+            return False
+        data = self._transfer.parsed(entry[1]).as_raw_string()
+        return b"\r\n" in data and not _is_binary(data)
 
     def _entries(self, name: bytes) -> dict[bytes, _Entry]:
         found = self._transfer.parsed(name) if name else Tree()
@@ -224,7 +257,27 @@ class Uncommitted:
         return self._transfer.add(Raw(TREE, tree.as_raw_string()))
 
 
+def _text_rule(attributes: Attributes, *, converts_lines: bool) -> bytes | bool:
+    """Return whether git converts line endings; `auto` if that depends on the contents."""
+    for name in b"text", b"crlf":
+        if (value := attributes.get(name)) in (True, False, b"auto", b"input"):
+            return value or False
+    if attributes.get(b"eol") in (b"lf", b"crlf"):
+        return True
+    return b"auto" if converts_lines else False
+
+
+def _is_binary(data: bytes) -> bool:
+    """Guess as git does before it converts line endings."""
+    if b"\0" in data or data.count(b"\r") > data.count(b"\r\n"):
+        return True
+    data = data.removesuffix(b"\x1a")  # DOS ends a text with it
+    rest = data.translate(None, _CONTROLS)
+    printable = len(rest) - rest.count(b"\r") - rest.count(b"\n")
+    return printable // 128 < len(data) - len(rest)
+
+
 def _skipped(side: Checkout) -> dict[bytes, bytes]:
     """Return the paths whose working files git disregards, as in a sparse checkout, with ids."""
-    flags = ((one[0], one[1], one[3][2:]) for one in side.whole_index)
+    flags = ((one[0], one[1], one[3][2:]) for one in side.index.entries)
     return {path: name for path, name, more in flags if more and more[0] & _SKIP_WORKTREE}

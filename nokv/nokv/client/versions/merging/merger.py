@@ -192,9 +192,9 @@ async def merge(
 
 
 async def discard(
-    core: Core, options: Options, clone: Directory, origin: Directory, expect: str
-) -> None:
-    """Remove a clone. Raise PredicateFailed instead if it has changed since a dry run."""
+    core: Core, options: Options, clone: Directory, origin: Directory, expect: str, removal: Op
+) -> Result:
+    """Run the removal of a clone, or raise PredicateFailed if it has changed since a dry run."""
     expectations.check(expect)
     if not await core.speaks(UNCHANGED_FORMAT):
         message = "this cluster is too old to check a copy while it is discarded"
@@ -202,7 +202,7 @@ async def discard(
     options = options._replace(consistency=Consistency.LINEARIZABLE)
     async with AsyncExitStack() as stack:
         try:
-            await _Pinning(core, options, stack).discard(clone, origin, expect)
+            return await _Pinning(core, options, stack).discard(clone, origin, expect, removal)
         except (expectations.Unexpected, PredicateFailed):
             raise _unexpected(decode_name(clone.path)) from None
 
@@ -231,15 +231,15 @@ class _Pinning(Part):
         self._home = core
         """The part of the client for the shard that has both directories."""
 
-    async def discard(self, clone: Directory, origin: Directory, expect: str) -> None:
+    async def discard(
+        self, clone: Directory, origin: Directory, expect: str, removal: Op
+    ) -> Result:
         pins, sides = await self.sides(clone, origin)
         states = await self._states(sides, Patterns((), policy.inherited_patterns(sides)))
         found = await expectations.of_source(states, sides.source[0].view)
         if found != expect[: expectations.DIGITS]:
             raise expectations.Unexpected
-        at = clone.at
-        remove = RemoveTree(replace(at, path=at.path[:-1]), at.path[-1])
-        await self._do(remove, (Unchanged(at, pins.source),))
+        return await self._do(removal, (Unchanged(clone.at, pins.source),))
 
     async def sides(
         self, source: Directory | int, target: Directory
@@ -312,7 +312,7 @@ class _Attempt(_Pinning):
         tree = await planner()
         await self._check_source(states, view, tops[-1])
         tree.conflicts.raise_remaining(tops[0])
-        result = await self._result(tree, rules)
+        result = await self._result(tree, rules, tops[0])
         plan = self._steps(sides, At())
         ways = self._ways_in_place(plan)
         if not ways and (rebuilt := await self._rebuild(tree, plan, sides, planner)):
@@ -484,7 +484,7 @@ class _Attempt(_Pinning):
     def _checks(self, plan: Steps) -> tuple[Check, ...]:
         return (*plan.checks, *(self._git.checks if self._git else ()))
 
-    async def _result(self, tree: MergedTree, rules: Policy) -> MergeResult:
+    async def _result(self, tree: MergedTree, rules: Policy, target: str) -> MergeResult:
         """Return the result of a dry run."""
         merged = (one for one in self._files if one.text is not None)
         texts = sorted((slot_path(slot), one.text or b"") for one in merged for slot in one.final)
@@ -498,7 +498,9 @@ class _Attempt(_Pinning):
             ignored=tree.files.states.ignored.inherited,
             left_out=self._left_out,
             texts=tuple(texts),
-            repositories=await self._git.reports(changes, self._skipped) if self._git else (),
+            repositories=await self._git.reports(changes, self._skipped, target)
+            if self._git
+            else (),
             skipped=self._skipped,
             warnings=warnings,
         )
