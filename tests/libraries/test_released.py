@@ -1,5 +1,6 @@
 """The checkpoints and programs of released versions of `nokv.torch` keep working."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,7 +8,7 @@ import sys
 import pytest
 import torch
 from tests.cluster.builds import unpack_released
-from tests.cluster.test_upgrade import node_of
+from tests.cluster.test_upgrade import node_of, released_cluster
 from tests.fixtures import data_directory, features_22, training
 from tests.libraries import old_hooks, old_recipes
 from tests.libraries.ranks import on_ranks
@@ -16,6 +17,17 @@ from tests.unit.frame.test_interface import changes_since
 
 import nokv.torch
 from nokv.types.formats import RELEASED_FORMATS
+
+LOAD = """
+import json, sys, nokv.torch, torch
+from tests.fixtures import training
+with nokv.connect_sync(sys.argv[1]) as fs:
+    run, state = nokv.torch.Checkpoints(training.RUN, fs=fs), training.new_state()
+    for step in (1, 2):
+        assert run.load(state, step=step) == step
+        assert torch.equal(state["frozen"], training.FROZEN)
+        print(json.dumps(training.values(state)))
+"""
 
 
 @pytest.mark.parametrize("released", [n for n in RELEASED_FORMATS if n >= features_22.FORMAT])
@@ -56,6 +68,20 @@ def test_a_released_run_is_loaded_and_continued(kept, tmp_path):
             assert nokv.torch.Checkpoints(training.WRAPPED, fs=fs).load(state) == 1
             assert (state["nested"], torch.rand(1)) == (saved["nested"], drawn)
             torch.testing.assert_close(model.state_dict(), saved_model.state_dict())
+
+
+@pytest.mark.cluster
+def test_the_last_release_serves_and_loads_new_checkpoints(tmp_path):
+    released = RELEASED_FORMATS[-1]
+    build = unpack_released(tmp_path / "released", released)
+    with (
+        released_cluster(build, released, tmp_path / "cluster") as cluster,
+        nokv.connect_sync(cluster.addresses) as fs,
+    ):
+        saved = training.train(fs)
+        command = [sys.executable, "-c", LOAD, cluster.addresses]
+        loaded = subprocess.check_output(command, env=os.environ | build)
+    assert list(map(json.loads, loaded.splitlines())) == saved
 
 
 @pytest.mark.cluster

@@ -18,7 +18,7 @@ from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 import nokv
 from nokv.errors import InvalidArgument, NotEmpty, NotFound, PermissionDenied, QuotaExceeded, Stale
 from nokv.objects.transfer.upload import UploadAttempt
-from nokv.torch import Checkpoints, StorageReader, StorageWriter, saving
+from nokv.torch import Checkpoints, StorageReader, StorageWriter, checkpoints, saving
 from nokv.torch.files.in_place import load_in_place
 
 pytestmark = pytest.mark.cluster
@@ -336,3 +336,17 @@ def test_only_equal_layouts_load_in_place(layout):
             assert torch.equal(target, saved)
             loaded.add(name)
     assert (layout in loaded) == (layout not in {"transposed", "conjugate", "second half"})
+
+
+def test_a_rank_of_a_large_job_prepares_its_first_save(fs, top, monkeypatch):
+    prepared, prepare = threading.Event(), checkpoints.prepare_save
+
+    async def prepare_and_note(*arguments):
+        await prepare(*arguments)
+        prepared.set()
+
+    monkeypatch.setenv("WORLD_SIZE", "256")
+    monkeypatch.setattr(checkpoints, "prepare_save", prepare_and_note)
+    run = Checkpoints(f"{top}/run", fs=fs)
+    assert prepared.wait(60)
+    assert run.steps() == []
