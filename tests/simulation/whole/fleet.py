@@ -5,7 +5,8 @@
 Each machine has a mount and eight ranks, with a certificate and the bucket's keys. Their loaders
 need no node. Each mount has an open file, and looks for the checkpoints every eight seconds.
 A checkpoint lasts from its draft to its commit. The second one shares a tensor with the first.
-It exits with 1 if a call fails, a session ends, or the load causes an election.
+It exits with 1 if a call fails, a session ends, or the load causes an election. Only a mount that
+reaches no node in time starts again, like its systemd service.
 """
 
 import argparse
@@ -105,6 +106,7 @@ class Job:
         print(f"simulated, with {len(self.clients):,} clients:")
         first_term = self.term()
         await self.phase("start", self.on_all(self.clients, "start"))
+        print(f"  mounts that had to start again: {sum(bool(one.restarts) for one in self.mounts)}")
         await self.phase("first minute", asyncio.sleep(60))
         await self.phase("first checkpoint", self.checkpoint(0))
         await self.phase("training", asyncio.sleep(TRAINING_S))

@@ -18,6 +18,7 @@ from nokv.client.pieces.write import has_damage, write_pieces
 from nokv.client.sync import Client
 from nokv.client.training import leases
 from nokv.client.training.large_jobs import job_config, prepare_save, preparing_delay_s
+from nokv.errors import Unavailable
 from nokv.wire.codec import decode_command
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Propose, Query
@@ -27,6 +28,9 @@ from nokv_fuse.values import ROOT_NODE, Who
 
 RANKS = 8
 LOOK_S = 8
+RESTART_S = 2
+"""As in the systemd unit of a mount."""
+RESTARTS_MAX = 3
 KEY = "0" * 32
 PART = bytes(5000)
 """Too large to be stored inline."""
@@ -97,7 +101,11 @@ class Member:
 
     def __init__(self, cluster, machine, config):
         self.process, self.session = Program(machine), 0
-        core = cluster.make_core(cluster.addresses, config)
+        self._make_core = partial(cluster.make_core, cluster.addresses, config)
+        self._make_client()
+
+    def _make_client(self):
+        core = self._make_core()
         core.router.credential.tls = "simulated"
         self.fs = AsyncClient(core, core.options)
 
@@ -157,11 +165,24 @@ class Mount(Member):
 
     def __init__(self, cluster, machine, *, caches):
         super().__init__(cluster, machine, job_config(1))
-        self.fs = AsyncClient(self.fs.core, Options(WAIT_S))
-        self._caches = caches
+        self._caches, self.restarts = caches, 0
+
+    async def _connect(self):
+        """Start again after the deadline, as the service does. A line of fstab would fail."""
+        while True:
+            try:
+                return await self.fs.core.start()
+            except Unavailable:
+                if self.restarts == RESTARTS_MAX:
+                    raise
+            await self.fs.core.close()
+            await asyncio.sleep(RESTART_S)
+            self.restarts += 1
+            self._make_client()
 
     async def start(self):
-        await self.fs.core.start()
+        await self._connect()
+        self.fs = AsyncClient(self.fs.core, Options(WAIT_S))
         self._mount = LiveFilesystem(self.fs, delegates=self._caches, watches=False)
         await self._mount.open(WHO, await self._find(b"data/train/0"), os.O_RDONLY)
         self.session = await self.fs.session_id()
