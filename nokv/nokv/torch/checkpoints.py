@@ -259,7 +259,7 @@ class Checkpoints:
 
 def _prepare_save(fs: Client, path: str) -> None:
     with suppress(OSError):  # the first save tries again, and reports it
-        run_with(fs, partial(prepare_save, path))
+        run_with(fs, lambda client: prepare_save(client.core, path))
 
 
 def _metadata_of(reader: StorageReader) -> Metadata:

@@ -135,7 +135,7 @@ class Rank(Member):
 
     async def prepare(self, delay_s):
         await asyncio.sleep(delay_s)
-        await prepare_save("/run", self.fs)
+        await prepare_save(self.fs.core, "/run")
 
     async def begin(self, step):
         """Send what rank 0 of `Checkpoints.save` sends for its plan."""

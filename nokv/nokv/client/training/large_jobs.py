@@ -8,7 +8,6 @@ from typing import Final
 
 from nokv.client.cluster.core import ClientConfig, Core
 from nokv.client.cluster.shard_routing import on_shard
-from nokv.client.fs import AsyncClient
 from nokv.client.paths import at
 
 RANKS_PER_TTL_S: Final = 32
@@ -53,11 +52,11 @@ def preparing_delay_s(ranks: int, rng: random.Random) -> float | None:
     return rng.uniform(0.4, 1) * ranks / PREPARED_PER_S
 
 
-async def prepare_save(path: str, fs: AsyncClient) -> None:
+async def prepare_save(core: Core, path: str) -> None:
     """Connect to the leader of a path's shard, open a session, and lease upload numbers."""
 
-    async def prepare(core: Core) -> None:
-        session = await core.session(core.options.deadline_s)
+    async def prepare(there: Core) -> None:
+        session = await there.session(core.options.deadline_s)
         await session.uploads.fill(core.options.deadline_s)
 
-    await on_shard(fs.core, fs.core.options, at(path), prepare, ask=True)
+    await on_shard(core, core.options, at(path), prepare, ask=True)

@@ -46,7 +46,7 @@ def test_only_a_large_job_prepares_its_saves_within_a_minute():
 def test_a_prepared_client_stores_a_file_with_one_command():
     async def main():
         async with client() as (running, fs):
-            await prepare_save("/missing/run", fs)
+            await prepare_save(fs.core, "/missing/run")
             before = running.machine.version
             await fs.write_bytes("/file", bytes(5000))
             assert running.machine.version == before + 1
