@@ -81,7 +81,7 @@ class Connection:
 
     address, leader = "memory", ""
     full = closed = False
-    in_flight = load = 0
+    in_flight = load = patience_s = 0
 
     def __init__(self, cluster: MemoryCluster, client: int) -> None:
         self._cluster, self._client, self._sent = cluster, client, 0
