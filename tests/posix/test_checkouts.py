@@ -84,12 +84,12 @@ def test_a_python_that_the_sandbox_hides_is_named(shell, tmp_path):
 def test_the_settings_for_a_folder_count_in_a_mount(shell):
     assert shell("""
         export HOME=$PWD; unset GIT_CONFIG_GLOBAL; echo .env > rules
-        git config -f work core.excludesFile ~/rules
-        git config --global "includeIf.gitdir:$M/work/.path" work
-        git init -q $M/work; cd $M/work; commit a 0; nokv run --name work touch .env b
-        nokv run --fetch work >&2; git ls-tree --name-only nokv/work/work
-        nokv run --merge work --skip-ignored >&2; nokv ls /work
-        cd; rm -r $M/work; nokv run --discard work >&2
+        git config -f job core.excludesFile ~/rules
+        git config --global "includeIf.gitdir:$M/job/.path" job
+        git init -q $M/job; cd $M/job; commit a 0; nokv run --name job touch .env b
+        nokv run --fetch job >&2; git ls-tree --name-only nokv/job/work
+        nokv run --merge job --skip-ignored >&2; nokv ls /job
+        cd; rm -r $M/job; nokv run --discard job >&2
     """) == ["a", "b", ".git", "a", "b"]
 
 
