@@ -42,7 +42,7 @@ install = $(UV_INSTALL) --require-hashes -r $(1) || { echo "== uv has failed: tr
 	$(PIP_INSTALL) --require-hashes --no-build-isolation --use-pep517 -r $(1); }
 
 UV_COMPILE = $(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url \
-	--no-header --python-version 3.11 $(if $(UPGRADE),--upgrade)
+	--no-header --python-version 3.14 $(if $(UPGRADE),--upgrade)
 
 NPM_OPTIONS := --ignore-scripts --no-audit --no-fund --loglevel error --omit-lockfile-registry-resolved
 
@@ -74,7 +74,7 @@ venv: $(STAMP) $(FUSE)
 # One environment in steps: what NoKV runs with, NoKV itself, and what its development needs besides.
 $(RUNTIME): $(RUNTIME_LOCK) $(BUILD_LOCK) deploy/system-packages.sh
 	@PYTHON="$$(sh deploy/system-packages.sh build)" && \
-	if ! $(BIN)/python -m pip --version >/dev/null 2>&1; then \
+	if ! $(BIN)/python -c 'import pip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; then \
 		echo "== creating $(VENV) with $$PYTHON"; \
 		rm -rf $(VENV) && "$$PYTHON" -m venv $(VENV); \
 	fi
@@ -225,8 +225,8 @@ endef
 $(VENV)/libraries/.installed: $(LOCK) $(LIBRARIES_LOCK) pyproject.toml | $(STAMP)
 	$(call environment,$(BIN)/python,$(LOCK) $(LIBRARIES_LOCK))
 
-$(VENV)/oldest-torch/.installed: $(LOCK) $(OLDEST_TORCH_LOCK) pyproject.toml | $(STAMP)
-	$(call environment,$(BIN)/python,$(LOCK) $(OLDEST_TORCH_LOCK))
+$(VENV)/oldest-torch/.installed: $(OLDEST_TORCH_LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$(BIN)/python,$(OLDEST_TORCH_LOCK))
 
 $(VENV)/spark/.installed: $(LOCK) $(SPARK_LOCK) pyproject.toml | $(STAMP)
 	$(call environment,$(BIN)/python,$(LOCK) $(SPARK_LOCK))
@@ -249,8 +249,8 @@ test-libraries: $(VENV)/libraries/.installed $(VENV)/oldest-torch/.installed
 	echo "== with the oldest torch"; cat $(VENV)/oldest-torch/tests.log; \
 	[ $$newest = 0 ] && { [ $$oldest = 0 ] || [ $$oldest = 5 ]; } # 5: ARGS selects nothing there
 
-# `lowest` is Python 3.11 with the lowest versions that pyproject.toml allows.
-PYTHONS ?= 3.12 3.13 3.14 lowest
+# `lowest` is Python 3.14 with the lowest versions that pyproject.toml allows.
+PYTHONS ?= 3.15 lowest
 SMOKE := tests/cluster/test_kills.py::test_kill_the_leader \
 	tests/cluster/test_tls.py::test_the_command_line_speaks_tls \
 	tests/posix/test_sandbox.py::test_a_command_reaches_only_its_copy \
@@ -260,9 +260,9 @@ $(VENV)/python-%/.installed: $(LOCK) pyproject.toml | $(STAMP)
 	$(call environment,$$($(BIN)/python -m nokv.testing.programs python-$*),$(LOCK))
 
 $(VENV)/python-lowest/.installed: $(LOWEST_LOCK) pyproject.toml | $(STAMP)
-	$(call environment,$$($(BIN)/python -m nokv.testing.programs python-3.11),$(LOWEST_LOCK))
+	$(call environment,$$($(BIN)/python -m nokv.testing.programs python-3.14),$(LOWEST_LOCK))
 
-## make test-pythons  quick unit tests, a cluster and mounts on each of PYTHONS="3.12 3.13 3.14 lowest"
+## make test-pythons  quick unit tests, a cluster and mounts on each of PYTHONS="3.15 lowest"
 .PHONY: test-pythons
 test-pythons: $(PYTHONS:%=$(VENV)/python-%/.installed)
 	@sh deploy/system-packages.sh programs >/dev/null
@@ -280,11 +280,14 @@ test-kernels: venv
 	@sh tests/kernels/boot.sh $(BIN)/python -m pytest --target test-kernels -v --timeout 1200 \
 		tests/posix/test_modes.py $(ARGS)
 
-$(VENV)/ansible/.installed: $(ANSIBLE_LOCK)
+# Aider supports no Python after 3.12.
+$(VENV)/agents/aider/.installed: OWN_PYTHON = $$($(BIN)/python -m nokv.testing.programs python-3.12)
 $(VENV)/agents/aider/.installed: $(AIDER_LOCK)
+$(VENV)/ansible/.installed: OWN_PYTHON = $(BIN)/python
+$(VENV)/ansible/.installed: $(ANSIBLE_LOCK)
 $(VENV)/ansible/.installed $(VENV)/agents/aider/.installed: | $(STAMP)
 	@echo "== installing $^ in $(@D)"
-	@$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(@D)
+	@$(BIN)/uv venv --quiet --allow-existing --python "$(OWN_PYTHON)" $(@D)
 	@$(UV_INSTALL) --require-hashes --exact --compile-bytecode -r $^
 	@touch $@
 
@@ -436,16 +439,17 @@ DEV_EXTRAS := --extra agent --extra campaign --extra console --extra csi --extra
 .PHONY: lock
 lock: venv
 	@$(UV_COMPILE) $(DEV_EXTRAS) --output-file $(LOCK) pyproject.toml
-	@$(UV_COMPILE) $(DEV_EXTRAS) --resolution lowest-direct --output-file $(LOWEST_LOCK) pyproject.toml
+	@$(UV_COMPILE) $(DEV_EXTRAS) --resolution lowest-direct --only-binary :all: --no-binary pysyncobj \
+		--output-file $(LOWEST_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra server --output-file $(RUNTIME_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(LIBRARIES_LOCK) requirements/libraries.in
-	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(OLDEST_TORCH_LOCK) requirements/oldest-torch.in
+	@$(UV_COMPILE) $(DEV_EXTRAS) --output-file $(OLDEST_TORCH_LOCK) pyproject.toml requirements/oldest-torch.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(SPARK_LOCK) requirements/spark.in
 	@$(UV_COMPILE) --output-file $(ANSIBLE_LOCK) requirements/ansible.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
-	@$(UV_COMPILE) --output-file $(AIDER_LOCK) requirements/agents/aider.in
+	@$(subst 3.14,3.12,$(UV_COMPILE)) --output-file $(AIDER_LOCK) requirements/agents/aider.in
 	@cd requirements/agents && npm install --package-lock-only $(NPM_OPTIONS)
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.

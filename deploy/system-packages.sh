@@ -1,7 +1,7 @@
 #!/bin/sh
 # Make sure that the machine has what a make target needs, and print the Python to use.
 #
-#   system-packages.sh build     Python >= 3.11 that can make virtual environments
+#   system-packages.sh build     Python >= 3.14 that can make virtual environments
 #   system-packages.sh bench     that, and strace, which counts syncs
 #   system-packages.sh fuse      that Python, and what builds pyfuse3
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
@@ -20,14 +20,15 @@ set -eu
 
 usable() {
     # ensurepip is the part that Debian ships apart, in python3-venv.
-    "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+    "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
 }
 
 find_python() {
-    # Distributions build theirs with profile-guided optimization, and pyenv by default does not.
-    for name in ${PYTHON:-} /usr/bin/python3 python3 python3.13 python3.12 python3.11; do
+    # The version of .python-version comes first, because all libraries of the tests support it.
+    for name in ${PYTHON:-} python3.14 python3 python3.15; do
         if usable "$name"; then
-            "$name" -c 'import sys; print(sys.executable)'
+            # Without links, because pyenv's lead through a home that the tests' users cannot enter.
+            "$name" -c 'import os, sys; print(os.path.realpath(sys.executable))'
             return
         fi
     done
@@ -48,7 +49,7 @@ if ! find_python >/dev/null && can_install; then
     install python3 python3-venv
 fi
 if ! python=$(find_python); then
-    echo "Missing: Python 3.11 or newer with venv (Debian, Ubuntu: apt install python3-venv)." >&2
+    echo "Missing: Python 3.14 or newer with venv. See docs/guides/installation.md#python." >&2
     exit 1
 fi
 

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install '.[campaign]'
       - run: nokv-campaign run --workload publish --nemesis kill,partition --time "$SECONDS_OF_FAULTS"
       - uses: actions/upload-artifact@v6
@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install '.[campaign]'
       - id: matrix
         run: echo "runs=$(nokv-campaign matrix)" >> "$GITHUB_OUTPUT"
@@ -59,7 +59,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install '.[campaign]'
       - run: pip wheel --no-deps --wheel-dir deploy .
       - run: docker build --tag nokv deploy

@@ -45,7 +45,7 @@ def _layers(count: int) -> list[str]:
 def _files(folder: Path, count: int, least_bytes: int, most_bytes: int) -> None:
     noise = np.random.default_rng(count)
     for number, size in enumerate(noise.integers(least_bytes, most_bytes + 1, count)):
-        (folder / f"{number:05}").write_bytes(noise.bytes(size))
+        (folder / f"{number:05}").write_bytes(noise.bytes(int(size)))
 
 
 def model(folder: Path, scaled: Scaled) -> None:

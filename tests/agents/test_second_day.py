@@ -27,7 +27,6 @@ cat > pyproject.toml <<END
 [project]
 name = "project"
 version = "1"
-requires-python = ">=3.11"
 dependencies = ["padding"]
 [[tool.uv.index]]
 url = "http://127.0.0.1:8001"

@@ -37,8 +37,7 @@ def released_before(state_format: int) -> list[int]:
 def unpack_released(folder: Path, state_format: int) -> dict[str, str]:
     """Unpack the packages of a release; return the environment that runs them."""
     with tarfile.open(FIXTURES / f"packages-format-{state_format}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        archive.extractall(folder)
+        archive.extractall(folder, filter="data")
     return {"PYTHONPATH": ":".join(str(folder / name) for name in ("nokv", "replication", "fuse"))}
 
 

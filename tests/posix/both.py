@@ -71,7 +71,7 @@ class Side:
         os.rename(self._at(old), self._at(new))
 
     def link(self, old: str, new: str) -> None:
-        os.link(self._at(old), self._at(new))
+        os.link(self._at(old), self._at(new), follow_symlinks=False)
 
     def symlink(self, old: str, new: str) -> None:
         os.symlink(old, self._at(new))

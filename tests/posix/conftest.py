@@ -59,8 +59,9 @@ RELEASE = tuple(int(number) for number in re.findall(r"\d+", os.uname().release)
 
 SIGNALLING = """
 import os, select, signal, sys
+from nokv.mounts import pidfd_open
 server, keeper = (int(os.getxattr(sys.argv[1], name)) for name in sys.argv[2:4])
-number, ends = int(sys.argv[4]), [os.pidfd_open(server), os.pidfd_open(keeper)]
+number, ends = int(sys.argv[4]), [pidfd_open(server), pidfd_open(keeper)]
 os.kill(server if number == signal.SIGSTOP else keeper, number)
 for ended in ends if number == signal.SIGKILL else ():
     select.select([ended], [], [])

@@ -124,14 +124,15 @@ for number, (lock, change) in enumerate(itertools.product(LOCKS, CHANGES)):
 """
 
 SENT = """
-import os, pathlib, sys
+import ctypes, os, pathlib, sys
+from nokv.mounts import call as call_c
 here, there = (pathlib.Path(one, "log") for one in sys.argv[1:])
 
 def send(source, target):
     return os.sendfile(target, source, None, 1 << 20)
 
 def copy(source, target):
-    return os.copy_file_range(source, target, 1 << 20)
+    return call_c("copy_file_range", "", source, None, target, None, ctypes.c_size_t(1 << 20), 0)
 
 for call in (send, copy):
     here.write_bytes(b"a" * 1000)

@@ -58,6 +58,7 @@ except ProcessLookupError:
 
 WATCHER = """
 import os, select, signal, sys
+from nokv.mounts import pidfd_open
 top, xattr, watcher = sys.argv[1:]
 if not watcher:
     process = os.getxattr(top, xattr).decode()
@@ -65,7 +66,7 @@ if not watcher:
     os.kill(int(watcher), signal.SIGSTOP)
     print(watcher)
 else:
-    ended = os.pidfd_open(int(watcher))
+    ended = pidfd_open(int(watcher))
     os.kill(int(watcher), signal.SIGCONT)
     select.select([ended], [], [])
     print(os.listdir(top))
@@ -430,8 +431,9 @@ def test_a_mount_in_use(mount: Namespace) -> None:
 
 UNMOUNTING = """
 import ctypes, os, select, sys
+from nokv.mounts import pidfd_open
 top = sys.argv[1]
-process = os.pidfd_open(int(os.getxattr(top, sys.argv[2])))
+process = pidfd_open(int(os.getxattr(top, sys.argv[2])))
 for fd in [os.open(top, os.O_RDONLY) for _ in range(900)]:
     os.close(fd)
 assert not ctypes.CDLL(None).umount2(top.encode(), 0)
@@ -503,8 +505,9 @@ def test_the_second_signal_ends_a_mount_in_use(namespace: Namespace) -> None:
 
 ENDING = """
 import os, select, signal, sys
-process = os.pidfd_open(int(sys.argv[1]))
-signal.pidfd_send_signal(process, signal.SIGTERM)
+from nokv.mounts import pidfd_open
+process = pidfd_open(int(sys.argv[1]))
+os.kill(int(sys.argv[1]), signal.SIGTERM)
 assert select.select([process], [], [], 30)[0]
 """
 
@@ -547,8 +550,9 @@ def test_killed_programs_and_umount_do_not_wait_for_the_cluster(
 
 FORCING = """
 import ctypes, os, select, subprocess, sys, time
+from nokv.mounts import pidfd_open
 top = sys.argv[1]
-process = os.pidfd_open(int(os.getxattr(top, sys.argv[2])))
+process = pidfd_open(int(os.getxattr(top, sys.argv[2])))
 program = subprocess.Popen(["mkdir", top + "/new"], stderr=subprocess.DEVNULL)
 while "request_wait" not in open(f"/proc/{program.pid}/wchan").read():
     time.sleep(0.01)

@@ -34,11 +34,12 @@ pytestmark = pytest.mark.fuse
 
 RUN: Final = f"{' '.join(NOKV)} run"
 
-KILL: Final = f"""{sys.executable} -SE -c '
+KILL: Final = f"""{sys.executable} -I -c '
 import os, select, signal, sys
+from nokv.mounts import pidfd_open
 server = int(os.getxattr(sys.argv[1], "{PROCESS_XATTR}"))
 keeper = int(os.getxattr(sys.argv[1], "{KEEPER_XATTR}"))
-ends = os.pidfd_open(server), os.pidfd_open(keeper)
+ends = pidfd_open(server), pidfd_open(keeper)
 os.mkdir(sys.argv[2])
 os.kill(keeper, signal.SIGSTOP)
 os.kill(server, signal.SIGKILL)

@@ -28,17 +28,10 @@ async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
 @asynccontextmanager
 async def all_or_none() -> AsyncIterator[asyncio.TaskGroup]:
     """Yield a task group that raises its first error itself, instead of a group of errors."""
-    caller, cancels = asyncio.current_task(), None
-    assert caller is not None, "a coroutine runs in a task"
     try:
         async with asyncio.TaskGroup() as tasks:
             yield tasks
-            cancels = caller.cancelling()
     except BaseExceptionGroup as errors:
-        # If a task fails after the block, these versions cancel the caller and never take that
-        # back. Up to Python 3.11.2, each later timeout of the caller then raises CancelledError.
-        if sys.version_info < (3, 13) and cancels is not None and caller.cancelling() > cancels:
-            caller.uncancel()
         first = errors.exceptions[0]
         raise first from first.__cause__
 

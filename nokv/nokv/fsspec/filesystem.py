@@ -329,7 +329,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     def _live(self, path: str) -> str:
         """Return the path of a change. Raises ReadOnly if it names a snapshot."""
-        path = self._strip_protocol(path)
+        path = str(self._strip_protocol(path))
         if path == SNAPSHOTS or snapshot_in(path):
             raise ReadOnly("{} is in a snapshot", path)
         return path

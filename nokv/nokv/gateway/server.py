@@ -57,7 +57,7 @@ class Connection(asgi.IdleLimit, HttpToolsProtocol):
     _unparsed_bytes = 0
     _is_in_body = _is_lingering = False
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse bytes. End the connection if headers or waiting requests pile up."""
         if self._is_lingering:
             return

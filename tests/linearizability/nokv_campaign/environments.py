@@ -47,8 +47,7 @@ def prepare(run: Run) -> None:
             message = f"upgrade starts the released build in tests/{ARCHIVE}, which is not here"
             raise ConfigError(message, hint="run nokv-campaign at the top of a clone of NoKV")
         with tarfile.open(found) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
-            archive.extractall(run.cluster / RELEASED)
+            archive.extractall(run.cluster / RELEASED, filter="data")
 
 
 def of_machine(run: Run, name: str) -> dict[str, str]:

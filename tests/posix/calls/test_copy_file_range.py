@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 
 from tests.posix.calls.system import as_user, fails, make, opened, read
 
+from nokv.mounts import call
+
 pytestmark = as_user
+
+
+def copy_file_range(source, target, length, from_offset=None, to_offset=None) -> int:
+    """The Python of conda lacks `os.copy_file_range`."""
+    there, here = (
+        None if at is None else ctypes.byref(ctypes.c_int64(at)) for at in (from_offset, to_offset)
+    )
+    return call("copy_file_range", "", source, there, target, here, ctypes.c_size_t(length), 0)
 
 
 def copy(source: int, target: int, length: int, *offsets: int) -> int:
@@ -15,7 +26,7 @@ def copy(source: int, target: int, length: int, *offsets: int) -> int:
     total = 0
     while True:
         places = (at + total for at in offsets)
-        done = os.copy_file_range(source, target, length - total, *places)
+        done = copy_file_range(source, target, length - total, *places)
         if not done:
             return total
         total += done
@@ -40,7 +51,7 @@ def test_the_end_of_the_source() -> None:
     make("g")
     with opened("f", os.O_RDONLY) as source, opened("g") as target:
         assert copy(source, target, 100, 7, 0) == 3
-        assert os.copy_file_range(source, target, 100, 10, 0) == 0
+        assert copy_file_range(source, target, 100, 10, 0) == 0
     assert read("g") == b"789"
 
 
@@ -48,7 +59,7 @@ def test_within_one_file() -> None:
     make("f", b"0123456789")
     with opened("f") as fd:
         assert copy(fd, fd, 3, 0, 7) == 3
-        fails(errno.EINVAL, os.copy_file_range, fd, fd, 3, 0, 2)
+        fails(errno.EINVAL, copy_file_range, fd, fd, 3, 0, 2)
     assert read("f") == b"0123456012"
 
 
@@ -69,10 +80,10 @@ def test_errors() -> None:
     make("g")
     os.mkfifo("p")
     with opened("f", os.O_RDONLY) as f, opened("g", os.O_WRONLY) as g, opened("p") as fifo:
-        fails(errno.EBADF, os.copy_file_range, g, g, 1)
-        fails(errno.EBADF, os.copy_file_range, f, f, 1)
-        fails(errno.EINVAL, os.copy_file_range, fifo, g, 1)
+        fails(errno.EBADF, copy_file_range, g, g, 1)
+        fails(errno.EBADF, copy_file_range, f, f, 1)
+        fails(errno.EINVAL, copy_file_range, fifo, g, 1)
         with opened("g", os.O_WRONLY | os.O_APPEND) as appending:
-            fails(errno.EBADF, os.copy_file_range, f, appending, 1)
+            fails(errno.EBADF, copy_file_range, f, appending, 1)
         with opened(".", os.O_RDONLY) as directory:
-            fails(errno.EISDIR, os.copy_file_range, directory, g, 1)
+            fails(errno.EISDIR, copy_file_range, directory, g, 1)

@@ -29,7 +29,7 @@ def test_another_name_of_the_same_file() -> None:
 
 def test_a_symbolic_link_gets_the_name_itself() -> None:
     os.symlink("absent", "l")
-    os.link("l", "m")
+    os.link("l", "m", follow_symlinks=False)
     assert (os.readlink("m"), os.lstat("m").st_nlink) == ("absent", 2)
 
 

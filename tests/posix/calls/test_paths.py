@@ -28,7 +28,7 @@ CALLS: Final[tuple[Callable[[str], object], ...]] = (
     lambda path: os.truncate(path, 0),
     os.utime,
     lambda path: os.symlink("target", path),
-    lambda path: os.link(path, "new"),
+    lambda path: os.link(path, "new", follow_symlinks=False),
     lambda path: os.link("f", path),
     lambda path: os.rename(path, "new"),
     lambda path: os.rename("f", path),

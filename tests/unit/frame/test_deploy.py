@@ -80,7 +80,7 @@ def test_the_systems_python_is_found() -> None:
     )
     found = done.stdout.strip()
     subprocess.run(
-        [found, "-c", "import sys, venv; assert sys.version_info >= (3, 11)"], check=True
+        [found, "-c", "import sys, venv; assert sys.version_info >= (3, 14)"], check=True
     )
 
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from nokv.server.datadir import NodeFile
 
 MIB: Final = 1 << 20
-PYTHON_MIN: Final = (3, 11)
 FDS_MIN: Final = 4096
 FREE_BYTES_MIN: Final = 2048 * MIB
 SYNCS: Final = 40
@@ -60,11 +59,7 @@ class Finding(NamedTuple):
 def machine() -> Iterator[Finding]:
     """Check the interpreter, the packages and the limits of this machine."""
     version = ".".join(str(part) for part in sys.version_info[:3])
-    if sys.version_info >= PYTHON_MIN:
-        yield Finding("ok", "python", f"{version}, assertions are on")
-    else:
-        wanted = ".".join(str(part) for part in PYTHON_MIN)
-        yield Finding("failure", "python", version, f"install Python {wanted} or newer")
+    yield Finding("ok", "python", f"{version}, assertions are on")
     yield _packages("client", CLIENT_PACKAGES, install_hint(), "failure")
     yield _packages(
         "server", SERVER_PACKAGES, f"only nodes need them; {install_hint('server')}", "warning"

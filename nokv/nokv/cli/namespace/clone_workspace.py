@@ -203,7 +203,8 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     for first in range(0, len(rows), TOGETHER):
         marks += await asyncio.gather(*[_mark(fs, row) for row in rows[first : first + TOGETHER]])
     for row, is_incomplete in zip(rows, marks, strict=True):
-        fields = _fields(row) | {"incomplete": is_incomplete}
+        fields = _fields(row)
+        fields["incomplete"] = is_incomplete
         if options.own:
             fields["own_bytes"] = await fs.workspaces.own_bytes(row.view)
         if options.json:

@@ -148,7 +148,8 @@ def _removal_row(one: Removal) -> tuple[str, ...]:
 
 def _state_fields(state: PathState, found: Timeline, losses: Losses) -> dict[str, Any]:
     """Return a line of JSON. That of the present also has the removals."""
-    fields = state._asdict() | {"suggested": state is found.suggested, "removed_by": None}
+    fields = state._asdict()
+    fields.update(suggested=state is found.suggested, removed_by=None)
     if state is found.suggested and losses.suggested is not None:
         fields["removed_by"] = losses.suggested.who or None
     if not state.at:

@@ -141,7 +141,7 @@ async def run(
         UploadFailed, SourceChanged: nothing was published.
         SessionExpired: the session ended before the set was complete; nothing was published.
     """
-    if mode not in {"create", "replace", "merge"}:
+    if str(mode) not in {"create", "replace", "merge"}:
         message = f"unknown publish mode {mode!r}"
         raise InvalidArgument(message, hint="use create, replace or merge")
     if trash and mode != "replace":

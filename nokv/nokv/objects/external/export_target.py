@@ -99,7 +99,7 @@ class _Blocks(io.IOBase):
         self._position = offset + (0, self._position, sum(map(len, self._blocks)))[whence]
         return self._position
 
-    def read(self, size: int) -> Data:
+    def read(self, size: int = BLOCK_BYTES) -> Data:
         index, start = divmod(self._position, BLOCK_BYTES)
         if index >= len(self._blocks):
             return b""

@@ -269,7 +269,7 @@ async def test_jobs_share_the_snapshot_of_an_unchanged_dataset():
         made = await operator.tokens.create("reader", read="/a/w", user=7)
         async with running.connect(token=made.secret) as fs:
             names = set()
-            for change in (
+            for writing in (
                 operator.write_text("/a/w/data/sub/f", "2"),
                 operator.write_text("/a/w/data/nested/f", "2"),
                 operator.publish("/a/w/data", {"sub/f": b"3"}, "replace"),
@@ -277,7 +277,7 @@ async def test_jobs_share_the_snapshot_of_an_unchanged_dataset():
                 asyncio.sleep(0),
             ):
                 names.add(await leases.snapshot_dataset(fs.core, fs.core.options, "/a/w/data"))
-                await change
+                await writing
             assert len(names) == 4
             assert {one.name for one in await fs.snapshots.list()} == names
 
