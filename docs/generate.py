@@ -255,7 +255,9 @@ def _method(owner: str, name: str, member: object) -> str:
     assert inspect.isfunction(member)
     if member.__name__ != name:
         doc = f"Another name of `{owner}.{member.__name__}`.\n"
-    call = "await " * inspect.iscoroutinefunction(member) + f"{owner}.{name}{_signature(member)}"
+    call = f"{owner}.{name}{_signature(member)}"
+    if inspect.iscoroutinefunction(member):
+        call = f"await {call}"
     return f"\n### {owner}.{name}\n\n    {call}\n\n{doc}"
 
 

@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 WITHIN_S = 180.0
 
 
-def until(
+def until[T](
     condition: Callable[[], T],
     what: str | Callable[[], object] = "",
     *,

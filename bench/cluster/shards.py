@@ -123,7 +123,7 @@ async def rows(
         row("the same: node and client", "ratio", (sum(b) / sum(a) for a, b in costs), "1.1"),
         row("creates of two writers on one shard", "1/s", same),
         row("creates of two writers on a shard each", "1/s", apart),
-        row("two shards / one", "ratio", map(operator.truediv, apart, same), "1.1"),
+        row("two shards / one", "ratio", map(operator.truediv, apart, same, strict=True), "1.1"),
     ]
 
 

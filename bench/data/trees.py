@@ -9,7 +9,7 @@ import statistics
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import obstore
 import obstore.store
@@ -17,8 +17,6 @@ import obstore.store
 from bench.harness.report import Row
 from nokv.client.fs import AsyncClient
 from nokv.types.limits import BLOCK_BYTES
-
-T = TypeVar("T")
 
 TITLE = "Trees on MinIO, compared with obstore alone"
 PARALLEL = 16
@@ -122,7 +120,7 @@ async def rows(
     return found
 
 
-async def _each(items: Sequence[T], one: Callable[[T], Awaitable[object]]) -> None:
+async def _each[T](items: Sequence[T], one: Callable[[T], Awaitable[object]]) -> None:
     waiting = iter(items)
 
     async def worker() -> None:

@@ -5,15 +5,13 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.harness.builds import NOKV
 from bench.harness.report import number, print_table, save_json
 
-T = TypeVar("T")
 
-
-def in_turns(sides: Iterable[T], repeats: int, warm_up: int = 1) -> Iterator[tuple[int, T]]:
+def in_turns[T](sides: Iterable[T], repeats: int, warm_up: int = 1) -> Iterator[tuple[int, T]]:
     """Yield (turn, side), every second turn in reverse. Turns below 0 warm up and do not count."""
     order = list(sides)
     for turn in range(-warm_up, repeats):

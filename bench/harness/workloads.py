@@ -9,13 +9,12 @@ import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.client.fs import AsyncClient
 
 BULK = 128
 STAT_FILES = 10_000
-T = TypeVar("T")
 
 _fresh = itertools.count()
 
@@ -38,7 +37,7 @@ async def keep_busy(
     return count / (time.perf_counter() - start)
 
 
-async def each(items: Iterable[T], one: Callable[[T], Awaitable[object]]) -> None:
+async def each[T](items: Iterable[T], one: Callable[[T], Awaitable[object]]) -> None:
     """Call `one` for every item, 16 at once."""
     left = iter(items)
 

@@ -147,7 +147,7 @@ class Node:
     async def _ask(self, request: Request) -> Reply:
         try:
             reader, writer = await asyncio.open_unix_connection(self._mounter)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             message = f"the mounter does not run on node {self._node_id}: look at its pod"
             raise NoMounter(Code.UNAVAILABLE, message) from None
         line = b""

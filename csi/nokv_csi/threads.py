@@ -6,14 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from nokv_csi.errors import Code, Refusal
 
-T = TypeVar("T")
 
-
-async def in_thread(name: str, work: Callable[[], T], deadline_s: float) -> T:
+async def in_thread[T](name: str, work: Callable[[], T], deadline_s: float) -> T:
     """Return the result of `work`. After the deadline, raise TimeoutError and leave it running.
 
     There is at most one thread with a name. Unlike in a pool, those that hang delay neither other

@@ -69,7 +69,7 @@ async def origin_of(fs: AsyncClient, path: str) -> Origin | None:
     """Return how the driver created the directory at a path; None if it did not."""
     try:
         found = msgspec.json.decode(await fs.getxattr(path, ATTRIBUTE), type=Origin)
-    except (NotFound, NotADirectory, NoAttribute, msgspec.DecodeError):
+    except NotFound, NotADirectory, NoAttribute, msgspec.DecodeError:
         return None
     return found if found.path == path else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 
 class _Page(Protocol):
@@ -12,11 +12,7 @@ class _Page(Protocol):
     def more(self) -> bool: ...
 
 
-Cursor = TypeVar("Cursor")
-Page = TypeVar("Page", bound=_Page)
-
-
-class Pages(Generic[Cursor, Page]):
+class Pages[Cursor, Page: _Page]:
     """Yields the pages of a listing, and reads each one only when the caller asks for it.
 
         async for page in Pages(lambda after: fs.read_page(path, after), b""):

@@ -70,7 +70,7 @@ def moment_ns(text: str, now_ns: int) -> int | None:
         return None
     try:
         return (_datetime(match, now_ns) - _EPOCH) // timedelta(microseconds=1) * 1000
-    except (ValueError, KeyError, OverflowError, OSError):
+    except ValueError, KeyError, OverflowError, OSError:
         return None
 
 

@@ -159,7 +159,7 @@ class Driver:
 
     # ------------------------------------------------------------------ requests
 
-    def propose(self, payload: bytes) -> "asyncio.Future[Committed]":
+    def propose(self, payload: bytes) -> asyncio.Future[Committed]:
         """Propose a payload; the future holds its result or raises a `ReplicationError`."""
         future: asyncio.Future[Committed] = self._loop.create_future()
 
@@ -174,7 +174,7 @@ class Driver:
         self._group.propose(payload, done)
         return future
 
-    def read_index(self) -> "asyncio.Future[int]":
+    def read_index(self) -> asyncio.Future[int]:
         """Wait until the machine holds everything acknowledged before the call.
 
         The future's callbacks run after the step, perhaps in the middle of an entry that is applied

@@ -64,7 +64,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     highest: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
 
     @classmethod
-    def first(cls, cluster: str, members: tuple[Member, ...]) -> "Members":
+    def first(cls, cluster: str, members: tuple[Member, ...]) -> Members:
         """Return the initial configuration of a group; `members` are ordered by node id."""
         pairs = [(member.node, member.incarnation) for member in members]
         digest = hashlib.sha256(msgspec.msgpack.encode([cluster, pairs])).digest()[:16]

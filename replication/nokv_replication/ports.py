@@ -163,7 +163,7 @@ class ImageSource(Protocol):
             ImageDamaged: the state contradicts its own digest, so the image has no end.
         """
 
-    def again(self) -> "ImageSource":
+    def again(self) -> ImageSource:
         """Start another pass over the same state, with the same pieces.
 
         The state is held until every pass is closed.

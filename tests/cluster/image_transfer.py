@@ -36,7 +36,7 @@ def anonymous_bytes(group: int) -> int:
             if not path.name.isdigit() or os.getpgid(int(path.name)) != group:
                 continue
             lines = (path / "status").read_text().splitlines()
-        except (ProcessLookupError, FileNotFoundError):
+        except ProcessLookupError, FileNotFoundError:
             continue  # it ended meanwhile
         total += sum(int(line.split()[1]) << 10 for line in lines if line.startswith("RssAnon:"))
     return total

@@ -152,7 +152,7 @@ class World:
         kind = rng.choices(list(steps), [weight for weight, _ in steps.values()])[0]
         try:
             await steps[kind][1]()
-        except (NokvError, IndexError):
+        except NokvError, IndexError:
             return
         self.done[kind] += 1
         self.log.append((kind, file, other, directory, place, target, either))
@@ -210,7 +210,7 @@ async def _fields(fs: ReadHandle, path: str) -> Fields:
     data = await fs.read_bytes(path)
     try:
         own = flat(json.loads(await fs.getxattr(path, "user.fields")))
-    except (NoAttribute, ValueError):
+    except NoAttribute, ValueError:
         own = {}
     try:
         match path.rpartition(".")[2]:
@@ -222,7 +222,7 @@ async def _fields(fs: ReadHandle, path: str) -> Fields:
                 return flat(tomllib.loads(data.decode())) | own
             case "jsonl":
                 return rows(data) | own
-    except (ValueError, yaml.YAMLError):
+    except ValueError, yaml.YAMLError:
         pass
     return own
 

@@ -167,7 +167,7 @@ def test_a_wiped_node_is_refused(rough_cluster: LocalCluster) -> None:
     rough_cluster.start_node(node)
     try:
         rough_cluster.wait_ready([node], timeout_s=4.0)
-    except (DeadlineExceeded, Unavailable):
+    except DeadlineExceeded, Unavailable:
         pass
     else:
         pytest.fail("a stranger was taken for the old node")

@@ -32,4 +32,6 @@ def wait_for_checkpoints(machine: Machine, names: Collection[str]) -> None:
         return machine.run(f"for name in {' '.join(names)}; do {script}; done").split()
 
     before = counts()
-    until(lambda: all(map(str.__ne__, before, counts())), "each job saves a checkpoint")
+    until(
+        lambda: all(map(str.__ne__, before, counts(), strict=True)), "each job saves a checkpoint"
+    )

@@ -22,7 +22,7 @@ def test_staged_copies_are_apart_and_reuse_their_memory():
         torch.full((size,), size % 100, dtype=one) for size in range(0, 900, 37) for one in types
     ]
     first, second = stager.stage(values), stager.stage(values)
-    assert all(map(torch.equal, second, values))
+    assert all(map(torch.equal, second, values, strict=True))
     assert [one.data_ptr() for one in first] == [one.data_ptr() for one in second]
 
 

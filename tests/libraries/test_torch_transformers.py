@@ -150,7 +150,7 @@ def test_weights_that_the_save_renames_are_loaded(fs, top, options):
         weights = train(trainer, top, **how)
         fs.get_tree(f"{top}/step-{2 if options else 4}/.", ".")
         saved = MixtralForCausalLM.from_pretrained(".")
-        assert all(map(torch.equal, model.parameters(), saved.parameters()))
+        assert all(map(torch.equal, model.parameters(), saved.parameters(), strict=True))
         return weights
 
     assert alone(job) == alone(lambda: job(step=2, discard_later=True))

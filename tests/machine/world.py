@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from tests.machine import comparing, importing, moment_rights, origins, orphans, past, planning
@@ -85,10 +85,7 @@ def tried(model: Model, session: int, op: c.Op, caller: Caller = ROOT) -> Model 
     return None if result.code else trial
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def recorded(method: F) -> F:
+def recorded[F: Callable[..., Any]](method: F) -> F:
     """Note the outermost calls of a world, so that a failure can be replayed and made smaller."""
 
     @wraps(method)

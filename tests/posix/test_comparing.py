@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import hypothesis
 import pytest
@@ -24,7 +24,6 @@ from tests.posix.conftest import Namespace
 
 pytestmark = pytest.mark.fuse
 
-T = TypeVar("T")
 
 KNOWN_S: Final = 1.1
 """For so long a machine may use names and attributes that another one has changed."""
@@ -115,7 +114,7 @@ class Processes:
         self.call(processes[0], "tree")
 
 
-def check(seed: int, examples: int, drawn: SearchStrategy[T], run: Callable[[T], None]) -> None:
+def check[T](seed: int, examples: int, drawn: SearchStrategy[T], run: Callable[[T], None]) -> None:
     """Run random programs. A failure shows the program, and the command that repeats it."""
 
     @hypothesis.seed(seed)

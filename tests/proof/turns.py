@@ -52,7 +52,7 @@ def _git(*arguments: str) -> str:
     """Return the output of git; nothing if this is a source archive."""
     try:
         return subprocess.check_output(["git", *arguments], text=True, stderr=subprocess.DEVNULL)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

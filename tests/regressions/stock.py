@@ -45,7 +45,7 @@ def _second_copy() -> ModuleType:
 
 library: Any = _second_copy()
 
-OPEN: list["StockCluster"] = []
+OPEN: list[StockCluster] = []
 """Clusters of the running test; their files are closed behind it."""
 
 
@@ -62,7 +62,7 @@ class _Wire(Transport):  # type: ignore[misc]
 
     ready = True
 
-    def __init__(self, cluster: "StockCluster", name: str) -> None:
+    def __init__(self, cluster: StockCluster, name: str) -> None:
         super().__init__(None, None, None)
         self._cluster = cluster
         self._name = name
@@ -168,7 +168,7 @@ class StockCluster:
         self.connect_all()
 
     @classmethod
-    def led_by(cls, leader: str, names: str = "ABC", *args: Any, **conf: Any) -> "StockCluster":
+    def led_by(cls, leader: str, names: str = "ABC", *args: Any, **conf: Any) -> StockCluster:
         """A cluster whose first leader is elected by all and has committed its first entry."""
         cluster = cls(names, *args, **conf)
         cluster.elect(leader, *cluster.peers[leader])

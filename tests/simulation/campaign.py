@@ -54,7 +54,7 @@ class Totals(msgspec.Struct):
     guards: dict[str, int] = msgspec.field(default_factory=dict)
     outcomes: dict[str, int] = msgspec.field(default_factory=dict)
 
-    def add(self, other: "Totals") -> None:
+    def add(self, other: Totals) -> None:
         """Add another batch."""
         self.seeds += other.seeds
         self.steps += other.steps

@@ -27,7 +27,7 @@ TIE_NS = 10 * SECOND_NS
 class Damage:
     """The damage of one run. It has random numbers of its own."""
 
-    def __init__(self, simulation: "Simulation", rng: Random, share: float) -> None:
+    def __init__(self, simulation: Simulation, rng: Random, share: float) -> None:
         self._simulation = simulation
         self._rng = rng
         self._is_on = rng.random() < share

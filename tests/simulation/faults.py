@@ -40,7 +40,7 @@ NAMED_CALLS = (*CALLS, *MACHINE_CALLS, *NETWORK_CALLS)
 class Faults:
     """Chooses and does one thing after the other, by the rates of the run's swarm."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.rng = simulation.rng
         swarm = simulation.swarm

@@ -34,7 +34,7 @@ class ImageLink:
 class ImageLinks:
     """All image connections of a cluster."""
 
-    def __init__(self, network: "SimNetwork", rng: Random) -> None:
+    def __init__(self, network: SimNetwork, rng: Random) -> None:
         self._network = network
         self._rng = rng
         self._links: dict[tuple[int, int], ImageLink] = {}

@@ -54,7 +54,7 @@ class ListStorage:
     def is_intact(self) -> bool:
         return not (self.condition or self.next_apply or self.is_wrong)
 
-    def machine(self, on_call: Callable[[str], None]) -> "ListMachine":
+    def machine(self, on_call: Callable[[str], None]) -> ListMachine:
         return ListMachine(self, on_call)
 
     def power_cut(self, rng: Random) -> None:
@@ -116,7 +116,7 @@ class ListSource:
         assert not self._closed
         return next(self._pieces, b"")
 
-    def again(self) -> "ListSource":
+    def again(self) -> ListSource:
         assert not self._closed
         return ListSource(self._head, self._items)
 

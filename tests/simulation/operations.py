@@ -23,7 +23,7 @@ NODES_EVER_MAX = 14
 class Operations:
     """Changes of members and leaders of one run."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.rng: Random = simulation.rng
 

@@ -97,7 +97,7 @@ def test_random_search_finds_planted_bug(bug: str) -> None:
         for seed in range(start, start + HUNT_SEEDS):
             try:
                 Simulation(seed).run(steps=HUNT_STEPS)
-            except (AttributeError, TypeError):  # the bug itself fails: it no longer fits the code
+            except AttributeError, TypeError:  # the bug itself fails: it no longer fits the code
                 raise
             except Exception as found:  # noqa: BLE001 - whatever shows it
                 print(f"{bug}: seed {seed}: {type(found).__name__}: {str(found)[:100]}")

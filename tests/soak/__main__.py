@@ -142,7 +142,7 @@ def main() -> int:
         with ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory(dir=OUTPUT))
             soak.run(System(stack, Path(folder), logs))
-    except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the curves so far are still of use
+    except Exception, KeyboardInterrupt:  # noqa: BLE001 - the curves so far are still of use
         soak.problems.append(traceback.format_exc())
     crashed = [log for log in logs.iterdir() if b"Traceback" in log.read_bytes()]
     soak.problems += (f"{log} has a traceback" for log in crashed)

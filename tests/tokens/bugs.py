@@ -81,7 +81,7 @@ def finds(finder: str, bug: Bug) -> bool:
     with bug.planted():
         try:
             run(finder)
-        except (Exception, pytest.fail.Exception):  # noqa: BLE001 - any failure counts
+        except Exception, pytest.fail.Exception:  # noqa: BLE001 - any failure counts
             return True
     return False
 

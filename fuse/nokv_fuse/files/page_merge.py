@@ -154,5 +154,5 @@ async def _fetch(body: OpenBody, offset: int, length: int) -> PageCopy | None:
     """Return pages of an older generation, or None if the collector has deleted them."""
     try:
         return PageCopies().add(offset // PAGE_BYTES, await body.read(offset, length))
-    except (ObjectMissing, Stale):
+    except ObjectMissing, Stale:
         return None

@@ -87,7 +87,7 @@ class Quotas:
         try:
             async with asyncio.timeout(PATIENCE_S):
                 free = await asyncio.gather(*map(self._free_bytes, due))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             limit = unlimited
         else:
             for place, free_bytes in zip(due, free, strict=True):

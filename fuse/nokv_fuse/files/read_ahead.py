@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from nokv.errors import Stale
 from nokv.objects.interface import Data
@@ -65,10 +65,7 @@ class Body(Protocol):
         """Release the body."""
 
 
-B = TypeVar("B", bound=Body)
-
-
-class BodyReader(Generic[B]):
+class BodyReader[B: Body]:
     """The bytes of one generation of a file.
 
     Args:

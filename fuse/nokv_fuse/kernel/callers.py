@@ -98,7 +98,7 @@ def groups(who: Who) -> tuple[int, ...]:
             line = next(one for one in status.splitlines() if one.startswith("Groups:"))
             return tuple(int(gid) for gid in line.split()[1:])
         return tuple(os.getgrouplist(pwd.getpwuid(who.uid).pw_name, who.gid))
-    except (OSError, KeyError):  # the process has ended, or the uid has no name here
+    except OSError, KeyError:  # the process has ended, or the uid has no name here
         return ()
 
 
@@ -107,7 +107,7 @@ def process_of(thread: int) -> int:
     try:
         with open(f"/proc/{thread}/status", "rb") as file:
             return int(file.read().partition(b"\nTgid:")[2].split(None, 1)[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 
@@ -125,7 +125,7 @@ def origin_of(thread: int) -> tuple[int, int, int]:
         with open(f"/proc/{thread}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
         parent, session, ticks = (int(fields[number - 3]) for number in (4, 6, 22))  # proc(5)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0, 0, 0
     return parent, session, ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
@@ -144,7 +144,7 @@ def uses_descriptor(thread: int, ino: int) -> bool | None:
             numbers &= {str(int(first, 16) & 0xFFFFFFFF)}
         texts = ((folder / one).read_bytes() for one in numbers)
         return any(int(one.partition(b"\nino:")[2].split()[0]) == ino for one in texts)
-    except (OSError, IndexError):  # Linux shows the inode from 5.14 on
+    except OSError, IndexError:  # Linux shows the inode from 5.14 on
         return None
 
 

@@ -10,16 +10,12 @@ import signal
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Generic, TypeVar
 
 from nokv.mounts import abort, pidfd_open
 from nokv.parent_death import set_parent_death_signal
 
-K = TypeVar("K", bound=Hashable)
-"""A node id, or that of a directory with a name in it."""
 
-
-class Notifier(Generic[K]):
+class Notifier[K: Hashable]:
     """Sends notifications from a thread of its own, because the kernel may take them late.
 
     It takes a notification after the running READs of the inode, or the running requests in the

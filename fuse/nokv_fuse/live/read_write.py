@@ -221,7 +221,7 @@ class ReadWrite(StatFs):
             async with there.exchange:
                 copying = partial(self.requests.do, op, ROOT, predicates=(unchanged,))
                 result = await there.fenced(opened, copying)
-        except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
+        except GenerationMismatch, Stale:  # `read` knows which contents the program gets
             raise os_error(errno.EOPNOTSUPP) from None
         copied = expect(result.value, Copied)
         if copied.attr is not None:

@@ -62,7 +62,7 @@ class Tree:
             path, root = self.top.path, self._nodes.root
             try:
                 top = await find_top(self._requests, path)
-            except (NotFound, NotADirectory):
+            except NotFound, NotADirectory:
                 message = f"the mounted directory {decode_name(join(path))} was removed"
                 raise Stale(message) from None
             is_replaced = await was_replaced(self._requests, top) and root.at != top.at

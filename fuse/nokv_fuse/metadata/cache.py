@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,9 +25,6 @@ from nokv.types.reads import UNCOUNTED, AttrReply, DirPage
 from nokv.types.values import Attr
 from nokv_fuse.metadata.nodes import NEVER_NS, Node
 from nokv_fuse.values import ACL_BITS, CAPABILITY, FOREVER_S, Ctimes, Holes, Who
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 SLACK_NS: Final = 1_000_000_000
 """A name may be used this much later than the kernel got it, beside the time that it is valid."""
@@ -422,7 +419,7 @@ class Cache:
         self._new.pop(directory.id, None)
 
 
-def remember(threads: dict[K, V], thread: K, value: V) -> None:
+def remember[K, V](threads: dict[K, V], thread: K, value: V) -> None:
     """Store a value for a thread, and forget the oldest one if there are too many."""
     if thread not in threads and len(threads) >= THREADS_MAX:
         del threads[next(iter(threads))]

@@ -11,11 +11,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import uvloop
-
-T = TypeVar("T")
 
 TICK_S: Final = 1.0
 """A running loop reads its time at least so often."""
@@ -94,7 +92,7 @@ class MountLoop(uvloop.Loop):
         return _Timer(self, self.time() + delay, partial(callback, *args), context)
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new `MountLoop`."""
     with asyncio.Runner(loop_factory=MountLoop) as runner:
         return runner.run(main)

@@ -145,7 +145,7 @@ class Pool:
                 socket.send_fds(child.channel, [b"\0"], [self._device.made.connection])
         except BlockingIOError:
             return
-        except (OSError, DecodeError):  # the end of the socket is an empty message
+        except OSError, DecodeError:  # the end of the socket is an empty message
             self._end(number, loss="" if self._timer.cancelled() else "has ended")  # see `finish`
             return
         for unique in report.fetching:

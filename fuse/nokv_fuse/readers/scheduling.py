@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 TICK_S: Final = 0.5
 BUSY_TICKS: Final = 2
@@ -37,7 +35,7 @@ class Action(Enum):
 
 
 @dataclass(slots=True)
-class _Slot(Generic[T]):
+class _Slot[T]:
     open: dict[int, T] = field(default_factory=dict)
     is_running: bool = False
     is_ready: bool = False
@@ -46,7 +44,7 @@ class _Slot(Generic[T]):
     pause: int = 0
 
 
-class Assignments(Generic[T]):
+class Assignments[T]:
     """The requests of `count` readers. With `is_fixed`, they also run without load."""
 
     def __init__(self, count: int, *, is_fixed: bool) -> None:

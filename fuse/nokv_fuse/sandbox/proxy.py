@@ -85,10 +85,10 @@ class Proxy:
                 async with asyncio.timeout(HEAD_S):
                     endpoint, request = _parse(await reader.readuntil(b"\r\n\r\n"))
                 reply = b"" if request else b"HTTP/1.1 200 Connection established\r\n\r\n"
-        except (InvalidArgument, asyncio.LimitOverrunError):
+        except InvalidArgument, asyncio.LimitOverrunError:
             self._fail(writer, "400 Bad Request", "the sandbox's proxy got an invalid request")
             return
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return
         name = format_address(*endpoint)
         try:

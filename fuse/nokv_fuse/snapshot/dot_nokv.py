@@ -190,7 +190,7 @@ class SnapshotDirectory(SnapshotTrees):
             snapshot = await self._seen_by(who).get(name.decode())
             shown = await self._shown(who, snapshot)
             is_public = shown is snapshot and await self._is_public(snapshot)
-        except (UnicodeDecodeError, InvalidArgument, PermissionDenied):
+        except UnicodeDecodeError, InvalidArgument, PermissionDenied:
             raise NotFound from None
         except FAILURES as error:
             raise io_error(error) from error

@@ -136,7 +136,7 @@ class Times:
         at = replace(top, path=top.path + path, follow=False)
         try:
             found = await list_moments(requests.core, requests.options._replace(caller=caller), at)
-        except (NotFound, NotADirectory, PermissionDenied, VersionNotPinned):
+        except NotFound, NotADirectory, PermissionDenied, VersionNotPinned:
             return []
         return list(found.rows)
 

@@ -442,7 +442,7 @@ class WriteBackFilesystem(Filesystem):
             self.journal.check()
 
 
-def _at_once(
+def _at_once[*Args, T](
     in_overlay: Callable[[*Args], T], live: Callable[[*Args], T | None], *args: *Args
 ) -> T | None:
     """Run a fast path. Return None if it would have to wait."""

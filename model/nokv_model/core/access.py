@@ -406,7 +406,7 @@ class Resolver:
         """Return the inode for a predicate, or None after NotFound and NotADirectory."""
         try:
             return self.resolve(at)
-        except (NotFound, NotADirectory):
+        except NotFound, NotADirectory:
             return None
 
 

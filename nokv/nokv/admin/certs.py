@@ -125,7 +125,7 @@ def identity_in(path: Path) -> Identity:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         return identity_of({"subjectAltName": [("URI", uri) for uri in uris]})
-    except (ValueError, x509.ExtensionNotFound, Forbidden):
+    except ValueError, x509.ExtensionNotFound, Forbidden:
         raise ConfigError(f"{path} is not the certificate of a client or node") from None
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None

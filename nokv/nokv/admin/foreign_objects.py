@@ -45,7 +45,7 @@ class Checked(NamedTuple):
     """Only of a first use."""
 
 
-def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerator[Checked, None]:
+def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerator[Checked]:
     """Yield all uses in some shards. `seen` is an empty scratch store.
 
     It leaves out the snapshots that undo merges, because each refresh leaves one with the objects

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -88,8 +88,6 @@ from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.sources import ForeignObject
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
-
-N = TypeVar("N")
 
 log = logging.getLogger("nokv.check")
 
@@ -306,7 +304,7 @@ def _with_use(finding: Finding, use: Use) -> Finding:
     return finding._replace(holders=tuple(sorted({*finding.holders, use.holder})))
 
 
-def paths_using(
+def paths_using[N](
     state: LmdbReader, damaged: set[N], name_of: Callable[[StoredObject], N]
 ) -> dict[N, list[bytes]]:
     """Return the paths in a shard of the files that need each of these objects."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -23,8 +23,6 @@ from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import CLUSTERS
 from nokv.server.datadir import MemberAddress
 from nokv.types.values import Volume
-
-T = TypeVar("T")
 
 _FOUNDED: Final = "founded-"
 
@@ -92,7 +90,7 @@ def _waiting(cluster: str, member: MemberAddress) -> str:
     return f"{CLUSTERS}{cluster}/waiting-{member.node}.json"
 
 
-async def _read(store: ObjectStore, name: str, kind: type[T]) -> T:
+async def _read[T](store: ObjectStore, name: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(await store.get(name), type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:

@@ -180,7 +180,7 @@ async def mark(
         raise ConfigError(message, hint=hint) from error
     try:
         await check_allowed(store, head, held=held)
-    except (BackupGone, BackupDamaged, ForeignVolume):
+    except BackupGone, BackupDamaged, ForeignVolume:
         await store.delete(marks)
         raise
 
@@ -438,7 +438,7 @@ def _cut_short(data_dir: Path) -> NodeFile | None:
     """
     try:
         before = msgspec.json.decode((data_dir / RESTORING_FILE).read_bytes(), type=NodeFile)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None
     if (data_dir / IDENTITY_FILE).exists():
         return before

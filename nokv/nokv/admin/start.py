@@ -296,7 +296,7 @@ class _Attempt:
         with self._emptied():
             try:
                 return msgspec.json.decode(path.read_bytes(), type=_Starting)
-            except (OSError, msgspec.DecodeError):
+            except OSError, msgspec.DecodeError:
                 made = _Starting(init.new_incarnation(), init.new_incarnation())
                 datadir.write_durably(path, msgspec.json.encode(made))
                 return made

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import ObjectStore
@@ -14,8 +14,6 @@ from nokv.objects.stores.open import Location, open_store
 from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import take_store
 from nokv.types.values import Volume
-
-T = TypeVar("T")
 
 ANSWER_S: Final = 10.0
 """Time limit for a store to answer. Nodes go on asking a slower one."""
@@ -68,7 +66,7 @@ def claim(volume: Volume, claimed: Path, kms_key: str = "") -> None:
     _ask(volume, ask, kms_key)
 
 
-def _ask(
+def _ask[T](
     location: Location, request: Callable[[ObjectStore], Awaitable[T]], kms_key: str = ""
 ) -> T | None:
     """Send requests without retries. Return None if there is no answer."""
@@ -78,7 +76,7 @@ def _ask(
         try:
             async with asyncio.timeout(ANSWER_S):
                 return await request(store)
-        except (ObjectStoreUnavailable, TimeoutError):
+        except ObjectStoreUnavailable, TimeoutError:
             return None
         finally:
             await store.close()

@@ -141,7 +141,7 @@ async def complete_moment(
             if not ends:
                 return until_ns
             until_ns = min(until_ns - 1, *ends)
-    except (BackupGone, BackupDamaged):
+    except BackupGone, BackupDamaged:
         pass
     finally:
         shutil.rmtree(scratch, ignore_errors=True)

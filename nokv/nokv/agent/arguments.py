@@ -7,14 +7,12 @@ docstrings and descriptions with each conversation, so both are short.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, structs
 
 from nokv.errors import InvalidArgument
-
-A = TypeVar("A", bound="Arguments")
 
 Limit = Annotated[int, Meta(ge=1, le=10_000)]
 
@@ -198,7 +196,7 @@ class Lineage(Arguments, frozen=True):
     path: str
 
 
-def check(kind: type[A], given: Mapping[str, Any]) -> A:
+def check[A: "Arguments"](kind: type[A], given: Mapping[str, Any]) -> A:
     """Return the arguments of a verb.
 
     Raises:
@@ -215,7 +213,7 @@ def check(kind: type[A], given: Mapping[str, Any]) -> A:
         raise InvalidArgument(str(error), hint=f"the arguments are {names}") from None
 
 
-def again(made: A) -> A:
+def again[A: "Arguments"](made: A) -> A:
     """Check arguments that were passed to their class, which checks only their names."""
     given = structs.asdict(made).items()
     return check(type(made), {name: value for name, value in given if value is not UNSET})

@@ -62,7 +62,7 @@ class Opened(NamedTuple):
     current: bool = True
     """Whether the path is known to show all these lines now."""
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the contents."""
         left = self.size
         first = await self.reader.pread(0, min(left, FIRST_BYTES))
@@ -80,7 +80,7 @@ class Opened(NamedTuple):
 
     async def text(
         self, converting: Callable[[str], object] | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the contents. Convert UTF-16 and UTF-32 to UTF-8, and report it to `converting`."""
         async with aclosing(self.pieces()) as pieces:
             first = await anext(pieces)
@@ -97,7 +97,7 @@ class Opened(NamedTuple):
             async for piece in pieces:
                 yield decode(piece).encode()
 
-    async def lines(self, first: int, last: int) -> AsyncGenerator[bytes, None]:
+    async def lines(self, first: int, last: int) -> AsyncGenerator[bytes]:
         """Yield a range of lines of `text`, in pieces that are not empty. 0 means no bound."""
         number = 1
         async with aclosing(self.text()) as pieces:
@@ -230,7 +230,7 @@ async def _size_before_appends(
     """
     try:
         size, grown = await _appends(context, cited, present.attr.inode)
-    except (CursorTooOld, InvalidArgument, NotSupported, OutsideRoot, PermissionDenied):
+    except CursorTooOld, InvalidArgument, NotSupported, OutsideRoot, PermissionDenied:
         return None
     if present.attr.generation in grown:
         return size

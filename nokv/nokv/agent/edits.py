@@ -334,7 +334,7 @@ async def _new_parents(client: AsyncClient, path: str) -> AsyncIterator[int]:
         if missing:
             await client.mkdir(above[0], parents=True, exist_ok=True)
         yield missing
-    except (DeadlineExceeded, OutcomeUnknown, Unavailable):  # the change may still be applied
+    except DeadlineExceeded, OutcomeUnknown, Unavailable:  # the change may still be applied
         raise
     except NokvError:
         await _remove_parents(client, path, missing)
@@ -428,7 +428,7 @@ async def on(client: AsyncClient, shard: int) -> AsyncClient:
 async def _attr(client: AsyncClient, path: str) -> Attr | None:
     try:
         return await client.lstat(path)
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         return None
 
 

@@ -214,18 +214,18 @@ async def _why_not_followed(fs: ReadHandle, link: str) -> str:
     """Return why a link does not lead to a file, if it does not. The node keeps it in the root."""
     try:
         kind = file_type(await fs.stat(link))
-    except (NotFound, NotADirectory, TooManyLinks, NameTooLong):
+    except NotFound, NotADirectory, TooManyLinks, NameTooLong:
         return BROKEN
     except OutsideRoot:
         return "links that lead out of the root"
-    except (PermissionDenied, CrossesShard, SnapshotGone):
+    except PermissionDenied, CrossesShard, SnapshotGone:
         return "links to what cannot be read"
     if kind == FileType.REGULAR:
         return ""
     return "links to directories" if kind == FileType.DIRECTORY else "links to special files"
 
 
-async def _search_all(job: Job, batches: AsyncIterator[list[str]]) -> AsyncGenerator[Matches, None]:
+async def _search_all(job: Job, batches: AsyncIterator[list[str]]) -> AsyncGenerator[Matches]:
     """Search files in their order. Read the next ones in advance, within the client's limits."""
     core = job.context.client.core
 
@@ -293,11 +293,11 @@ async def _search_stream(job: Job, path: str) -> Matches:
                     break
             search.feed(b"", last=True)
             return Matches(path, file.generation, search.found, "", search.is_split, search.is_utf8)
-    except (NotFound, NotADirectory, IsADirectory):
+    except NotFound, NotADirectory, IsADirectory:
         return Matches(path, 0, [])  # removed meanwhile
-    except (PermissionDenied, ObjectUnreadable):
+    except PermissionDenied, ObjectUnreadable:
         return Matches(path, 0, [], "unreadable files")
     except ImportedObjectChanged:
         return Matches(path, 0, [], "files that need nokv import --refresh")
-    except (ObjectMissing, ObjectCorrupt):
+    except ObjectMissing, ObjectCorrupt:
         return Matches(path, 0, [], "damaged files")

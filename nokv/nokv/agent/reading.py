@@ -203,7 +203,7 @@ async def resolve(context: Context, wanted: Resolve) -> Evidence:
     return Evidence(uri, found.lines, current, found.next, found.note)
 
 
-async def cited_bytes(context: Context, uri: str) -> AsyncGenerator[bytes, None]:
+async def cited_bytes(context: Context, uri: str) -> AsyncGenerator[bytes]:
     """Yield all bytes that a citation names, without the limits of an answer."""
     cited, is_empty = parse(uri), True
     async with (

@@ -130,5 +130,5 @@ async def find(client: AsyncClient, number: int) -> Record | None:
         there = await stored(client, number)
         value = await client.core.read(GetXattr(there, _ATTRIBUTE), BytesReply)
         return _decode(value.data)
-    except (Stale, NotFound, NoAttribute, msgspec.DecodeError):
+    except Stale, NotFound, NoAttribute, msgspec.DecodeError:
         return None

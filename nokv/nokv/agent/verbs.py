@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Final, Self, TypeVar, overload
 
 from nokv.agent import arguments, cite, edits, grep, log_lineage, private_copies, reading
 from nokv.agent.arguments import Arguments
@@ -14,13 +14,10 @@ from nokv.client import AsyncClient
 from nokv.client.inner import Client, run_with
 from nokv.errors import InvalidArgument
 
-P = ParamSpec("P")
-T = TypeVar("T")
 A = TypeVar("A", bound=Arguments)
-C = TypeVar("C", AsyncClient, Client)
 
 
-class Verb(Generic[P, T]):
+class Verb[**P, T]:
     """A verb: the class of its arguments, and the function that does it.
 
     As an attribute of `Verbs` it is a method that takes the fields of that class. With `is_tool`,
@@ -63,7 +60,7 @@ class Verb(Generic[P, T]):
         return call
 
 
-class Verbs(Generic[C]):
+class Verbs[C: (AsyncClient, Client)]:
     """The operations that agents can use on a namespace.
 
     With a synchronous client, the methods return their answer without `await`.

@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -72,8 +72,6 @@ TRIES_MAX: Final = 3
 """Maximum number of attempts to create one backup."""
 KEEP_OPEN_S: Final = 15.0
 """How often an open image is asked for; nodes close it after a minute without a request."""
-
-T = TypeVar("T")
 
 
 class Sink(Protocol):
@@ -264,7 +262,7 @@ async def release_image(core: Core, pulled: Pulled) -> None:
     await core.propose(EndBackup(pulled.backup, release=True), (), deadline_s)
 
 
-async def _retried(
+async def _retried[T](
     shards: list[Core],
     work: Callable[[list[_Replica]], Awaitable[T]],
     what: str,

@@ -84,7 +84,7 @@ async def take_back(store: ObjectStore, volume: str, cluster: str) -> None:
 def _read(data: bytes) -> str:
     try:
         return msgspec.json.decode(data, type=Gone).adopted_by
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
         return UNKNOWN
 
 

@@ -90,7 +90,7 @@ class Filler:
         self._forget(name, fill)
         try:
             return web.Response(body=fill.result())
-        except (ObjectMissing, ObjectCorrupt, ObjectUnreadable):
+        except ObjectMissing, ObjectCorrupt, ObjectUnreadable:
             return web.Response(status=HTTPStatus.NOT_FOUND)
         except NokvError as error:
             log.warning("%s", error)

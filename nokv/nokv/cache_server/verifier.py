@@ -52,7 +52,7 @@ class Verifier:
             if len(data) != high - low:
                 raise ObjectCorrupt(f"{name} is cut off")
             verify(name, data, low // SUM_BYTES, bytes.fromhex(sums))
-        except (ObjectCorrupt, aiohttp.ClientError):  # an empty answer makes the client refill it
+        except ObjectCorrupt, aiohttp.ClientError:  # an empty answer makes the client refill it
             return web.Response(status=HTTPStatus.PARTIAL_CONTENT)
         span = data[start - low : last + 1 - low]
         return web.Response(

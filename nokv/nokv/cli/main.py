@@ -339,7 +339,7 @@ def _perform(options: argparse.Namespace) -> int:
         if error.may_pass and "is_service" in options:  # systemd gives up after EXIT_USAGE
             return EXIT_FAILED
         return EXIT_USAGE if error.code in USAGE_CODES else EXIT_FAILED
-    except (BrokenPipeError, KeyboardInterrupt):
+    except BrokenPipeError, KeyboardInterrupt:
         raise
     except OSError as error:
         complain(error)

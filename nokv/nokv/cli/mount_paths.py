@@ -337,7 +337,7 @@ def _shown_at(path: str) -> Path | None:
             return Path(os.path.relpath(path, here.path)).resolve()
         top = here and find(here.directory)
         return here and top and Path(here.directory, Path(path).relative_to(top.path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

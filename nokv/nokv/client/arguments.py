@@ -17,7 +17,7 @@ import random
 import reprlib
 import ssl
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias
 
 import msgspec
 
@@ -29,9 +29,6 @@ from nokv.types.trash import Replaced, Trashed, TrashRow
 from nokv.types.values import Caller
 from nokv.wire.secret import TokenFile
 from nokv.wire.tls import TlsFiles
-
-C = TypeVar("C", bound=Callable[..., Any])
-T = TypeVar("T", bound=type)
 
 SECONDS_MAX: Final = UINT63_MAX // 1_000_000_000
 """292 years, the longest time whose nanoseconds fit into 63 bits."""
@@ -118,7 +115,7 @@ def _text(value: object) -> bool:
 def _encoding(value: object) -> bool:
     try:
         return isinstance(value, str) and "".encode(value) is not None
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
 
 
@@ -193,7 +190,7 @@ def _predicates(value: object) -> bool:
     try:
         data = msgspec.msgpack.encode(value)
         return msgspec.msgpack.decode(data, type=tuple[Predicate, ...]) == value
-    except (msgspec.MsgspecError, OverflowError, TypeError, UnicodeEncodeError):
+    except msgspec.MsgspecError, OverflowError, TypeError, UnicodeEncodeError:
         return False
 
 
@@ -358,7 +355,7 @@ def _plain(where: str, name: str, rule: Rule, value: object) -> object:
     _refuse(where, name, rule, value)
 
 
-def checked(function: C) -> C:
+def checked[C: Callable[..., Any]](function: C) -> C:
     """Wrap a function, coroutine function or method so that it checks its arguments first.
 
     Raises:
@@ -441,7 +438,7 @@ def _rules(parameters: Mapping[str, inspect.Parameter]) -> list[tuple[str, Rule 
     return found
 
 
-def checked_methods(cls: T) -> T:
+def checked_methods[T: type](cls: T) -> T:
     """Class decorator: make all public methods check their arguments."""
     for name, method in list(vars(cls).items()):
         if not name.startswith("_") and inspect.isfunction(method):

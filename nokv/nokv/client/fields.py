@@ -26,7 +26,7 @@ def decode_fields(data: bytes) -> dict[str, object]:
     """Return the fields in the attribute's value. Anything but a JSON object has no fields."""
     try:
         found = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return found if isinstance(found, dict) else {}
 

@@ -13,7 +13,7 @@ def find_user(text: str) -> tuple[int, int]:
     is_number = text.isascii() and text.isdigit()
     try:
         user = pwd.getpwuid(_checked(text)) if is_number else pwd.getpwnam(text)
-    except (KeyError, UnicodeError):
+    except KeyError, UnicodeError:
         if is_number:
             return int(text), int(text)
         raise InvalidArgument("this machine has no user {!r}", text, hint="give a uid") from None
@@ -24,7 +24,7 @@ def find_group(text: str) -> int:
     """Return the gid of a name or number."""
     try:
         return _checked(text) if text.isascii() and text.isdigit() else grp.getgrnam(text).gr_gid
-    except (KeyError, UnicodeError):
+    except KeyError, UnicodeError:
         raise InvalidArgument("this machine has no group {!r}", text, hint="give a gid") from None
 
 

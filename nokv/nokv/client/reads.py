@@ -601,7 +601,7 @@ class ReadHandle:
         files: Sequence[tuple[AnyPath, str | os.PathLike[str]]],
         *,
         progress: Progress | None = None,
-    ) -> AsyncGenerator[tuple[AnyPath, Attr | OSError], None]:
+    ) -> AsyncGenerator[tuple[AnyPath, Attr | OSError]]:
         """Download many files as `get_file` does, small ones much faster.
 
         Yield (path, attributes) of each file, or (path, error) if its download failed. The order
@@ -630,7 +630,7 @@ class ReadHandle:
         options = self._options._replace(at_version=0)
         try:
             found = await write_back_of(self._core, options, await self._at(path))
-        except (NotFound, NotADirectory, Stale):
+        except NotFound, NotADirectory, Stale:
             if not self._options.at_version:
                 raise
             return False  # only the pinned version has it

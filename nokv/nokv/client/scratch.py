@@ -14,14 +14,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import chain, count, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from nokv.errors import NokvError, NoSpace
 
 if TYPE_CHECKING:
     import sqlite3
 
-T = TypeVar("T")
 
 PAGE_ITEMS: Final = 16_384
 """The items of a list that are in memory at a time."""
@@ -58,7 +57,7 @@ def scratch_errors(what: str = _LIST) -> Iterator[None]:
         raise _no_space(error, what) from error
 
 
-def in_pages(items: Iterable[T]) -> Iterator[list[T]]:
+def in_pages[T](items: Iterable[T]) -> Iterator[list[T]]:
     """Yield the items in lists of PAGE_ITEMS."""
     coming = iter(items)
     while page := list(islice(coming, PAGE_ITEMS)):
@@ -79,7 +78,7 @@ def sort_names(names: Iterator[bytes], folder: Path | None = None) -> Iterator[b
         yield from (name for (name,) in database.execute("SELECT name FROM names ORDER BY name"))
 
 
-class Spool(Generic[T]):
+class Spool[T]:
     """A list of which only the last page is in memory.
 
     Args:

@@ -139,7 +139,7 @@ class ShardSet(Part):
                 entries = (await core.read(StatFs(), StatFsReply)).files
             else:
                 entries = (await core.read(GetUsage(At()), UsageReply)).entries
-        except (Unavailable, DeadlineExceeded, NotReady):
+        except Unavailable, DeadlineExceeded, NotReady:
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])
         parts = [part for one in found.shards if one.number == number for part in one.members]
@@ -293,7 +293,7 @@ class ShardSet(Part):
                         await self._remove_private(at(path), entry)
                     else:
                         await self._do(Rmdir(at(path), entry.name))
-                except (NotEmpty, NotADirectory, NotPermitted, PermissionDenied):
+                except NotEmpty, NotADirectory, NotPermitted, PermissionDenied:
                     kept.append(decode_name(entry.name))
         if kept:
             message = f"shard {number} keeps copies or listings in {path}: {', '.join(kept[:5])}"

@@ -27,7 +27,7 @@ from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from itertools import islice
 from operator import attrgetter, methodcaller
-from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, NoReturn, Self, TypeVar, cast
 
 from nokv.client.arguments import Words, checked, checked_methods
 from nokv.client.buckets.sources import Sources
@@ -65,10 +65,7 @@ from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.secret import find_token, is_scoped
 
-P = ParamSpec("P")
 T = TypeVar("T")
-H = TypeVar("H")
-F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R", bound=ReadHandle)
 
 ITEMS: Final = 256
@@ -85,7 +82,7 @@ _abandoned: list[object] = []
 """Keeps the parent's loops, sockets and threads alive in a forked child, which cannot use them."""
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """A coroutine that another thread waits for.
 
     A `concurrent.futures.Future` would do, but a signal can arrive while the waiting thread holds
@@ -350,7 +347,7 @@ async def _connected(
     return await (made._connect(known) if isinstance(made, Connecting) else made)  # noqa: SLF001
 
 
-async def _take(items: AsyncIterator[T], count: int) -> list[T]:
+async def _take[T](items: AsyncIterator[T], count: int) -> list[T]:
     taken: list[T] = []
     async for item in items:
         taken.append(item)
@@ -359,7 +356,7 @@ async def _take(items: AsyncIterator[T], count: int) -> list[T]:
     return taken
 
 
-def _sync(
+def _sync[**P, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Facade[Any], P], T]:
     """Return the synchronous form of a coroutine method, with its signature and docstring."""
@@ -372,7 +369,7 @@ def _sync(
     return call
 
 
-def _listing_iterators(method: F) -> F:
+def _listing_iterators[F: Callable[..., Any]](method: F) -> F:
     """Make a method read iterators in the caller's thread, because they may use the client too."""
 
     def listed(value: object) -> object:
@@ -385,7 +382,7 @@ def _listing_iterators(method: F) -> F:
     return cast("F", call)
 
 
-def _in_batches(read_many: F) -> F:
+def _in_batches[F: Callable[..., Any]](read_many: F) -> F:
     """Make `read_many` take its paths in the caller's thread, in parts: they may never end."""
 
     @functools.wraps(read_many)
@@ -400,7 +397,7 @@ def _in_batches(read_many: F) -> F:
     return cast("F", call)
 
 
-def _at_once(method: F) -> F:
+def _at_once[F: Callable[..., Any]](method: F) -> F:
     """Make a generator method do all its work when it is called, as its results may be ignored."""
 
     @functools.wraps(method)
@@ -410,7 +407,7 @@ def _at_once(method: F) -> F:
     return cast("F", call)
 
 
-def _sync_iterator(
+def _sync_iterator[**P, T](
     method: Callable[Concatenate[Any, P], AsyncIterator[T]], items: int = ITEMS
 ) -> Callable[Concatenate[Facade[Any], P], Iterator[T]]:
     """Return the synchronous form of an asynchronous generator method."""
@@ -427,7 +424,7 @@ def _sync_iterator(
     return call
 
 
-async def _apply(handle: H, work: Callable[[H], Awaitable[T]]) -> T:
+async def _apply[H, T](handle: H, work: Callable[[H], Awaitable[T]]) -> T:
     return await work(handle)
 
 
@@ -444,11 +441,13 @@ def _itself(client: AsyncClient) -> AsyncClient:
     return client
 
 
-def _changed(make: Callable[[AsyncClient], H], change: Callable[[H], T], client: AsyncClient) -> T:
+def _changed[H, T](
+    make: Callable[[AsyncClient], H], change: Callable[[H], T], client: AsyncClient
+) -> T:
     return change(make(client))
 
 
-class Facade(Generic[H]):
+class Facade[H]:
     """Wraps an asynchronous object for synchronous callers. Creates it again in a forked child."""
 
     def __init__(self, owner: Owner, make: Callable[[AsyncClient], H]) -> None:

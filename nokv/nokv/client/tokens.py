@@ -179,7 +179,7 @@ class Tokens(Part):
             scopes += [await _private(core, options, one, own, uid, gid) for one in places]
             op = CreateToken(name, digest, uid, gid, gids, tuple(scopes), ttl_ns, limits)
             await self._do_in(0, op)
-        except (InvalidArgument, AlreadyExists):  # after other errors, a worker removes them
+        except InvalidArgument, AlreadyExists:  # after other errors, a worker removes them
             for place in places:
                 with suppress(NokvError):
                     await change(core, options, RemoveTree(at(place), own))

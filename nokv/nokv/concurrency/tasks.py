@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def retrieve_error(task: asyncio.Future[Any]) -> None:
@@ -36,7 +33,7 @@ async def all_or_none() -> AsyncIterator[asyncio.TaskGroup]:
         raise first from first.__cause__
 
 
-async def in_parallel(
+async def in_parallel[T](
     items: Sequence[T], work: Callable[[T], Awaitable[object]], parallel: int
 ) -> None:
     """Run `work` for all items, up to `parallel` at a time. The first failure cancels the rest."""
@@ -51,7 +48,7 @@ async def in_parallel(
             workers.create_task(worker())
 
 
-async def twice_if_late(call: Callable[[], Awaitable[T]], late_s: float) -> T:
+async def twice_if_late[T](call: Callable[[], Awaitable[T]], late_s: float) -> T:
     """Run a call, and after `late_s` a second one beside it. Return or raise the first outcome."""
     tasks = [asyncio.ensure_future(call())]
     try:

@@ -188,6 +188,6 @@ async def _form(request: Request) -> dict[str, list[str]]:
             async for piece in request.stream():
                 if len(data := data + piece) > FORM_BYTES_MAX:
                     raise errors.TooLarge(f"a form may have up to {FORM_BYTES_MAX} bytes")
-    except (TimeoutError, ClientDisconnect):
+    except TimeoutError, ClientDisconnect:
         raise errors.InvalidArgument("the form is incomplete") from None
     return fields_of(data)

@@ -72,7 +72,7 @@ def _tensors(data: bytes) -> Preview:
         header = msgspec.json.decode(data, type=dict[str, object])
         metadata = msgspec.convert(header.pop("__metadata__", None) or {}, dict[str, str])
         tensors = msgspec.convert(header, dict[str, _Tensor])
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return Preview(note="The header of this file is damaged, or has more than 3 MiB.")
     rows = [
         (name, one.dtype, str(one.shape), f"{math.prod(one.shape):,}")

@@ -197,7 +197,7 @@ async def merge(visit: Visit) -> Response:
         choices = choices_of(visit, may_skip=await _may_skip(visit, subject))
         attempt = partial(subject.merge, expect=expect, **options, **choices)
         result = await merging(visit.fs, subject.target, attempt)
-    except (errors.PredicateFailed, errors.MergeConflict):
+    except errors.PredicateFailed, errors.MergeConflict:
         return _again(visit, subject)
     _MERGED[visit.fs] = {subject.link: result.repositories}
     if subject.kind == "undo":

@@ -138,7 +138,7 @@ def _age(wall_ns: int) -> str:
 def _moment(wall_ns: int) -> str:
     try:
         return datetime.fromtimestamp(wall_ns // 10**9, UTC).isoformat()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return ""
 
 

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fsspec.exceptions import FSTimeoutError
 
@@ -17,8 +17,6 @@ from nokv.errors import SnapshotGone
 
 if TYPE_CHECKING:
     from nokv.client.inner import Connection
-
-C = TypeVar("C", bound=type)
 
 
 class Hosted(Protocol):
@@ -124,7 +122,7 @@ def refuse_sdk_options(fs: Hosted, options: Mapping[str, object]) -> None:
             raise TypeError(f"fsspec has no option {name!r}; the SDK has: nokv.connect_sync()")
 
 
-def hosted(cls: C) -> C:
+def hosted[C: type](cls: C) -> C:
     """Class decorator: run the coroutine methods in the client's event loop, from any other."""
 
     def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -27,7 +27,7 @@ from collections.abc import (
 from datetime import UTC, datetime
 from pathlib import Path
 from types import MethodType
-from typing import Any, BinaryIO, Final, TypeGuard, TypeVar, cast
+from typing import Any, BinaryIO, Final, TypeGuard, cast
 
 from fsspec.asyn import AsyncFileSystem, mirror_sync_methods
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
@@ -86,8 +86,6 @@ from nokv.fsspec.writer import Writer
 from nokv.objects.cache.disk import find_cache
 from nokv.objects.transfer.read import READ_BYTES_MAX
 from nokv.types.values import Attr, FileType
-
-T = TypeVar("T")
 
 Info = dict[str, Any]
 """The attributes of a file as fsspec names them: `name`, `size`, `type` and more."""
@@ -462,7 +460,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         """
         try:
             attr = await self.reader_of(link.path).stat(link.path)
-        except (NotFound, NotADirectory, TooManyLinks, PermissionDenied):
+        except NotFound, NotADirectory, TooManyLinks, PermissionDenied:
             return link.path, None
         return link.path, None if file_type(attr) == FileType.DIRECTORY else attr
 
@@ -553,7 +551,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     contents[name] = data
         return contents
 
-    async def _read_many(self, paths: list[str]) -> AsyncGenerator[tuple[str, Any], None]:
+    async def _read_many(self, paths: list[str]) -> AsyncGenerator[tuple[str, Any]]:
         for reader, some in self.readers_of(paths).items():
             reading = cast("AsyncGenerator[Any]", reader.read_many(some, return_errors=True))
             async with contextlib.aclosing(reading) as files:
@@ -768,7 +766,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             above = [posixpath.dirname(one) for one in found]
             if found and isinstance(path1, str):  # a pattern keeps the structure of its matches
                 above = [posixpath.commonpath(above)] * len(found)
-            below = map(posixpath.relpath, found, above)
+            below = map(posixpath.relpath, found, above, strict=False)
             pairs = [(one, f"{into}/{name}") for one, name in zip(found, below, strict=True)]
         if len({target for _, target in pairs}) < len(pairs):
             message = f"two of the files would have the same name in {path2}"

@@ -153,7 +153,7 @@ class Gateway:
     ) -> Response:
         """Return the response of `work`, or one that begins with spaces if that takes long."""
 
-        async def rest() -> AsyncGenerator[memoryview, None]:
+        async def rest() -> AsyncGenerator[memoryview]:
             while not (await asyncio.wait([work], timeout=PATIENCE_S))[0]:
                 yield memoryview(b" ")
             try:

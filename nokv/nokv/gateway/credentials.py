@@ -47,14 +47,14 @@ class Credentials:
         upload, _, seal = upload_id.partition(".")
         try:
             return self._cipher.decrypt(bytes.fromhex(seal), [upload.encode()]).decode(), upload
-        except (ValueError, InvalidTag):
+        except ValueError, InvalidTag:
             return "", upload
 
     def _decrypt(self, access_key: str) -> str:
         try:
             sealed = base64.b32decode(access_key + "=" * (-len(access_key) % 8))
             return self._cipher.decrypt(sealed, None).decode()
-        except (ValueError, InvalidTag):
+        except ValueError, InvalidTag:
             message = (
                 "no gateway with this key file issued the access key: nokv gateway credentials"
             )

@@ -58,7 +58,7 @@ def probe(address: str, path: str, timeout_s: float = PROBE_S) -> tuple[int, byt
         connection.request("GET", path)
         reply = connection.getresponse()
         return reply.status, reply.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0, b""
     finally:
         connection.close()

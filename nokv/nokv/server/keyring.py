@@ -107,7 +107,7 @@ def read_keyring(data_dir: Path | str, identity: NodeFile | None = None) -> Keyr
         return Keyring(initial)
     except OSError as error:
         raise DataDirectoryError(f"{path}: {error.strerror}") from error
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
         hint = "copy this file from another node of the cluster"
         raise DataDirectoryError(f"{path} is damaged", hint=hint) from None
     if found.cluster != cluster.cluster:  # a restore has reused the directory

@@ -33,7 +33,7 @@ def _look(ctx: Context, predicate: Predicate) -> Found | None:
         return resolve(ctx.txn, ctx.caller, ctx.source_session(predicate.at), predicate.at)
     except Above as above:
         return Found(*above.place, ANCESTOR, 0)
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         return None
 
 

@@ -104,7 +104,7 @@ async def _add_named(core: Core, live: set[str], queued: set[str]) -> None:
         async with places:
             try:
                 value = await core.read(GetAttr(At(view, inode)), AttrReply)
-            except (Stale, NotFound):
+            except Stale, NotFound:
                 return
         present[view, inode] = value.attr.body
 

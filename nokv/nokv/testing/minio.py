@@ -18,7 +18,7 @@ class HttpServer(S3Server):
         try:
             connection.request("GET", "/")
             return connection.getresponse().status < http.client.INTERNAL_SERVER_ERROR
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -104,7 +104,7 @@ class Writer:
                     f"{self.directory}/state", self.body(number), if_generation=expected
                 )
                 self._generation = generation = info.generation
-        except (DeadlineExceeded, OutcomeUnknown):
+        except DeadlineExceeded, OutcomeUnknown:
             self.journal.write(number=number, outcome="unknown")
             self._generation = (await fs.stat(f"{self.directory}/state")).generation
         except NokvError as error:

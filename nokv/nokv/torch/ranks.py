@@ -65,7 +65,7 @@ def _timeout_of(group: dist.ProcessGroup) -> timedelta:
     found: timedelta
     try:
         found = max(group._get_backend(one).options._timeout for one in group._device_types)  # noqa: SLF001 - they have no public names
-    except (AttributeError, RuntimeError, ValueError):  # a backend without options
+    except AttributeError, RuntimeError, ValueError:  # a backend without options
         found = dist.default_pg_timeout
     return found
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,13 +15,11 @@ from nokv.types.reads import ReadValue
 from nokv.types.results import ErrorFields, Result, ResultValue, StoredResult
 from nokv.wire import legacy_errors
 
-T = TypeVar("T")
-
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Encodes and decodes one message type. `decode` raises `error` for malformed data."""
 
     def __init__(self, kind: Any, name: str, error: type[NokvError] = BadRequest) -> None:  # noqa: ANN401  a union type
@@ -121,7 +119,7 @@ def decode_error(code: int, message: str, hint: str, fields: ErrorFields | None)
     return error
 
 
-def expect(value: object, kind: type[T]) -> T:
+def expect[T](value: object, kind: type[T]) -> T:
     """Return `value` after checking its type.
 
     Raises:

@@ -42,29 +42,29 @@ class ConnectionOwner(Protocol):
     def new_epoch(self) -> int:
         """Return a number that no other connection has."""
 
-    def opened(self, connection: "Connection") -> None:
+    def opened(self, connection: Connection) -> None:
         """Register a connection whose handshake has not finished."""
 
-    def admit(self, connection: "Connection", peer: int) -> bool:
+    def admit(self, connection: Connection, peer: int) -> bool:
         """Return whether a peer that passed the handshake may have this connection.
 
         Raises:
             HandshakeRefused: it may not, and the peer should learn the reason.
         """
 
-    def established(self, connection: "Connection") -> None:
+    def established(self, connection: Connection) -> None:
         """Use a connection that passed its handshake; it replaces an older one."""
 
-    def deliver(self, connection: "Connection", data: bytes) -> None:
+    def deliver(self, connection: Connection, data: bytes) -> None:
         """Pass on one received frame."""
 
-    def reject(self, connection: "Connection", reason: str) -> None:
+    def reject(self, connection: Connection, reason: str) -> None:
         """Count and log a connection that is closed because of what its peer sent."""
 
-    def lost(self, connection: "Connection") -> None:
+    def lost(self, connection: Connection) -> None:
         """Stop using a connection that is closed or closing."""
 
-    def forget(self, connection: "Connection") -> None:
+    def forget(self, connection: Connection) -> None:
         """Release a connection whose socket is closed."""
 
 

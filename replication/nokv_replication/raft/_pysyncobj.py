@@ -176,7 +176,7 @@ class _Journal:
     configuration enters or leaves the log.
     """
 
-    def __init__(self, log: Log, owner: "CoreOwner", batch_bytes: int) -> None:
+    def __init__(self, log: Log, owner: CoreOwner, batch_bytes: int) -> None:
         self._log = log
         self._owner = owner
         self._batch_bytes = batch_bytes

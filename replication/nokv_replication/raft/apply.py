@@ -185,7 +185,7 @@ class Applier:
         self._next = Applied(index, term, config, entry.times, last.skips)
         return payloads
 
-    def _give_up(self, waiters: "_Waiters | None", why: str) -> None:
+    def _give_up(self, waiters: _Waiters | None, why: str) -> None:
         if waiters is not None:
             self.waiting -= len(waiters.callbacks)
             self._counters.failed_unknown += len(waiters.callbacks)

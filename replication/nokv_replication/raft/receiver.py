@@ -220,7 +220,7 @@ class Receiver:
     def _on_removed(self, peer: int, _sequence: int, _body: Removed) -> None:
         self.removal_notified |= self._peers[peer].member
 
-    _HANDLERS: ClassVar[dict[type, Callable[["Receiver", int, int, Any], None]]] = {
+    _HANDLERS: ClassVar[dict[type, Callable[[Receiver, int, int, Any], None]]] = {
         Append: _on_append,
         Ack: _on_ack,
         RequestVote: _on_request_vote,

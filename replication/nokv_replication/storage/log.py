@@ -101,7 +101,7 @@ class Log:
                 disk.close(segment.handle)
 
     @classmethod
-    def open(cls, disk: Disk, config: GroupConfig, identity: Identity, rng: Random) -> "Log":
+    def open(cls, disk: Disk, config: GroupConfig, identity: Identity, rng: Random) -> Log:
         """Read the log back; cut the torn tail of a batch that was never synced.
 
         Raises:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import nokv
 from nokv.client.versions.moments import set_history
@@ -36,9 +36,6 @@ from nokv_campaign.record import MAYBE, PROCESSES, Client, Connect, Recorder
 from nokv_campaign.runs import Fault, Outcome, Run, Verdict
 from nokv_campaign.workloads import WORKLOADS
 from nokv_campaign.workloads.workload import Finding, Unknown, Workload
-
-T = TypeVar("T")
-
 
 COMMAND_S: Final = 5.0
 """After the faults have ended, a majority must take a command within this time."""
@@ -219,7 +216,7 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
     return found + at_end
 
 
-async def play(
+async def play[T](
     workload: Workload,
     addresses: str,
     recorder: Recorder,

@@ -143,7 +143,7 @@ class ContainerNodes(LocalCluster):
         try:
             with self._executing[node]:
                 code, output = self.container(node).exec_run(command, stderr=False)
-        except (APIError, requests.RequestException):  # It does not run, or is suspended.
+        except APIError, requests.RequestException:  # It does not run, or is suspended.
             return None
         return bytes(output) if code == 0 else None
 

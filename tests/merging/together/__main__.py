@@ -29,7 +29,7 @@ with tempfile.TemporaryDirectory() as folder, MinIO(folder) as server:
     for seed in itertools.count(arguments.start):
         try:
             run(server, seed, shrinks=arguments.shrink, sdk_only=arguments.sdk_only)
-        except (Exception, pytest.fail.Exception):  # noqa: BLE001 - it is printed
+        except Exception, pytest.fail.Exception:  # noqa: BLE001 - it is printed
             failed.append(seed)
             print(f"seed {seed}: {traceback.format_exc()}", flush=True)
         if seed + 1 >= arguments.start + arguments.seeds and time.monotonic() >= end_s:

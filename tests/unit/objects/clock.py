@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _Selector(selectors.DefaultSelector):
@@ -29,7 +27,7 @@ class _Loop(asyncio.SelectorEventLoop):
         return self._clock.now_s
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Return the result of `main`, which must not use threads or other processes."""
     with asyncio.Runner(loop_factory=_Loop) as runner:
         return runner.run(main)

@@ -204,7 +204,7 @@ def either(request: pytest.FixtureRequest, certificates: Path) -> Path | None:
 
 @contextlib.asynccontextmanager
 async def nodes(
-    root: Path, tls: Path | None, wires: list["Wire"], config: GroupConfig
+    root: Path, tls: Path | None, wires: list[Wire], config: GroupConfig
 ) -> AsyncIterator[Nodes]:
     cluster = Nodes(root, tls, config)
     for wire in wires:
@@ -227,7 +227,7 @@ def run(
     *,
     uv: bool = True,
     tls: Path | None = None,
-    wires: Sequence["Wire"] = (),
+    wires: Sequence[Wire] = (),
     config: GroupConfig = CONFIG,
 ) -> None:
     async def main() -> None:

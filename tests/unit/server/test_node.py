@@ -543,7 +543,7 @@ async def retried(client: Caller1, seq: int, op: BulkCreate) -> object:
     while True:
         try:
             return await client.raw(client.session, seq, op)
-        except (NotLeader, NotReady, Unavailable):
+        except NotLeader, NotReady, Unavailable:
             await asyncio.sleep(0.05)
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from nokv.errors import NokvError, from_wire
 from nokv.state.machine import StateMachine
 from nokv.state.store import keys
@@ -37,8 +35,6 @@ VOLUME = Volume("0123456789abcdef" * 2, "memory")
 START_NS = 1_700_000_000_000_000_000
 STEP_NS = 1_000_000
 """From one entry to the next, of both clocks."""
-
-T = TypeVar("T")
 
 
 def at(path: str | bytes = b"", *, inode: int = ROOT_INODE, follow: bool = True) -> At:

@@ -20,7 +20,7 @@ def failed_checks(kv, sort):
     for subject, check in invariants.checks(kv, sort):
         try:
             check()
-        except (AssertionError, LookupError):
+        except AssertionError, LookupError:
             failed.append(subject)
     return failed
 

@@ -138,7 +138,7 @@ async def _read_parts(core: Core, options: Options, wanted: Wanted, *, is_late: 
         )
     except ObjectUnreadable:
         return Content(0, wanted.generation, error="its object is archived, or may not be read")
-    except (ObjectCorrupt, ObjectMissing):
+    except ObjectCorrupt, ObjectMissing:
         return Content(0, wanted.generation, error="its contents are damaged: see nokv fsck")
     except ValueError as error:
         return Content(0, wanted.generation, error=str(error))

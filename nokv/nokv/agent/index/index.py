@@ -18,7 +18,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple, ParamSpec, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from nokv.agent.index.contents import GONE, Content, read_contents
 from nokv.agent.index.fields.formats import Rules, bytes_max, extract
@@ -69,7 +69,6 @@ from nokv.types.shards import Placed, shard_of
 from nokv.types.tokens import FindScopes, ScopesReply
 from nokv.types.values import At, FileType, ScopeKind
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 PATIENCE_S: Final = 20.0
@@ -339,7 +338,7 @@ class Index:
         count = 0
         while some := await in_thread(store.to_list, tree, LISTINGS):
             starts = [after.pop(one, b"") for one in some]
-            pages = await asyncio.gather(*map(self._page, some, starts))
+            pages = await asyncio.gather(*map(self._page, some, starts, strict=False))
             after |= {
                 one: page.after for one, page in zip(some, pages, strict=True) if page and page.more
             }
@@ -462,7 +461,7 @@ def _save(
     store.save(tree, found)
 
 
-def _ask(
+def _ask[T](
     store: Store,
     trees: tuple[int, ...],
     question: Callable[[Tree], T],
@@ -476,7 +475,7 @@ def _ask(
         return _in_time(question, Tree(store.db, trees, node))
 
 
-def _in_time(question: Callable[[Tree], T], tree: Tree) -> T:
+def _in_time[T](question: Callable[[Tree], T], tree: Tree) -> T:
     """Run a question with a deadline."""
     end = time.monotonic() + DEADLINE_S
     tree.db.set_progress_handler(lambda: time.monotonic() > end, _STEPS)
@@ -524,7 +523,7 @@ async def _locked(path: Path) -> AsyncIterator[Callable[[], None]]:
         os.close(lock)
 
 
-async def in_thread(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a call in a thread. If this is cancelled, wait for its end: it uses the database."""
     work = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:

@@ -134,7 +134,7 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
                 fs.getxattr(path, FIELDS) if kind == formats.STEP else fs.read(path, 0, size)
             )
             points, doubt = await asyncio.to_thread(_points, kind, data, metric, metrics)
-        except (NoAttribute, NotFound):
+        except NoAttribute, NotFound:
             continue
         except SKIPPED as error:
             points, doubt = [], error.message

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nokv.agent.answers import Fields, Table
 from nokv.agent.citations import shown_path
@@ -36,8 +36,6 @@ from nokv.agent.index.sequences import sequence_of
 from nokv.agent.index.store import DIRECTORY, REGULAR, SYMLINK
 from nokv.client.inner import decode_name, encode_name
 from nokv.errors import InvalidArgument, UnknownField
-
-T = TypeVar("T")
 
 COUNTED_MAX: Final = 1000
 """Further rows are not counted."""
@@ -426,7 +424,7 @@ def _unread_where(tree: Tree, path: str, columns: Columns, where: str, args: lis
     return f"files not fully read: {_count(found)}, such as {_path(tree, path, name)} ({error})"
 
 
-def explaining(tree: Tree, path: str, question: Callable[[Tree], T]) -> T:
+def explaining[T](tree: Tree, path: str, question: Callable[[Tree], T]) -> T:
     """Answer a question. If a field is unknown, name the files and links that may have it."""
     try:
         return question(tree)

@@ -673,7 +673,7 @@ class Store:
             try:
                 text = json.dumps(json.loads(data), sort_keys=True) if data else ""
                 rows.append((text, node))
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 rows.append(("null", node))
         with self._write():
             self.db.executemany("UPDATE nodes SET own=? WHERE id=?", rows)

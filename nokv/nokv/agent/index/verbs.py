@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -16,8 +15,6 @@ from nokv.agent.index.folder import database, delete_unused, load_rules
 from nokv.agent.index.index import Index, Tree
 from nokv.client import SnapshotView
 from nokv.client.inner import components, encode_name
-
-T = TypeVar("T")
 
 
 async def find(context: Context, wanted: arguments.Find) -> Table:
@@ -74,7 +71,7 @@ async def _table(context: Context, path: str, question: Callable[[Tree], Table])
     return table
 
 
-async def ask(context: Context, path: str, question: Callable[[Tree], T]) -> T:
+async def ask[T](context: Context, path: str, question: Callable[[Tree], T]) -> T:
     """Answer a question about a directory from its index."""
     return await index_of(context, path).ask(lambda tree: queries.explaining(tree, path, question))
 

@@ -130,7 +130,7 @@ def batch_of(data: bytes) -> list[bytes]:
     """Return the messages of a batch; no messages if the data is no batch, or too long a one."""
     try:
         items = msgspec.json.decode(data, type=list[msgspec.Raw])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return []
     return list(map(bytes, items)) if len(items) <= BATCH_MAX else []
 

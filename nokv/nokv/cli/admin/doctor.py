@@ -182,7 +182,7 @@ def _cluster_id(config: NodeConfig) -> str:
 
     try:
         return read_identity(Path(config.data_dir)).cluster.cluster
-    except (NokvError, OSError):
+    except NokvError, OSError:
         return ""
 
 

@@ -256,7 +256,7 @@ def _line_text(fields: dict[str, Any]) -> str:
 def _time(wall_ns: int) -> str:
     try:
         return f"{datetime.fromtimestamp(wall_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{wall_ns} ns"
 
 

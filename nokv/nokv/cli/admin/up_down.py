@@ -330,7 +330,7 @@ def _start(
             _wait_upgraded(folder, check_interrupt)
         if options.shards > 1:
             asyncio.run(_add_shards(folder, options.shards))
-    except (DeadlineExceeded, NotReady):
+    except DeadlineExceeded, NotReady:
         raise
     except BaseException as error:
         if folder is not None and not is_new and isinstance(error, ConfigError) and _serves(folder):

@@ -148,7 +148,7 @@ def _show(answer: Table) -> None:
     rows = [[_text(value) for value in row] for row in (answer.columns, *answer.rows)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print("  ".join(map(str.ljust, row, widths)).rstrip())
+        print("  ".join(map(str.ljust, row, widths, strict=False)).rstrip())
     if answer.note:
         sys.stderr.write(f"nokv: {output.shown(with_options(answer.note))}\n")
     if answer.total is not None and answer.total > len(answer.rows):

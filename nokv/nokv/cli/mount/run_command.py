@@ -463,7 +463,7 @@ async def _start_in(fs: AsyncClient, run: Run, place: Place, below: tuple[bytes,
     if start != top:
         try:
             await fs.lstat(f"{run.copy}/{start.relative_to(top)}")
-        except (NotFound, NotADirectory):
+        except NotFound, NotADirectory:
             output.note(f"the copy has no {output.shown(str(start))}, so this starts at its top")
             return str(top)
         except NokvError:  # such as a link that only the mount can follow

@@ -85,7 +85,7 @@ def _run(options: argparse.Namespace) -> int:
         assert refusal is not None
     try:
         return with_client(_import, operator=True)(options)
-    except (ConfigError, DataDirectoryError):
+    except ConfigError, DataDirectoryError:
         if options.config:
             raise
         raise refusal from None

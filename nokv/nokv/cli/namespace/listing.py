@@ -6,7 +6,7 @@ import argparse
 import stat
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, count, set_command
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from nokv.client.reads import ReadHandle
     from nokv.types.values import Attr
 
-
-T = TypeVar("T")
 
 SORTED_MAX: Final = 100_000
 """Maximum number of entries that `ls` sorts in memory."""
@@ -114,11 +112,11 @@ async def _attr_or_none(fs: ReadHandle, path: str, *, follow: bool) -> Attr | No
     """Return the attributes to sort a path by. Its errors are reported when it is listed."""
     try:
         return await (fs.stat(path) if follow else fs.lstat(path))
-    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks, NameTooLong):
+    except NotFound, NotADirectory, PermissionDenied, TooManyLinks, NameTooLong:
         return None
 
 
-def _sorted(options: argparse.Namespace, found: list[tuple[T, Attr | None]]) -> list[T]:
+def _sorted[T](options: argparse.Namespace, found: list[tuple[T, Attr | None]]) -> list[T]:
     """Return the first of each pair, in the order that -t, -S and -r select by the second."""
     if options.order:
         found.sort(key=lambda one: 0 if one[1] is None else -getattr(one[1], options.order))

@@ -31,7 +31,7 @@ async def retaining(fs: AsyncClient, below: str | None = None) -> AsyncIterator[
         try:
             attr = await fs.stat(path)
             is_there = (attr.view, attr.inode) == place
-        except (NotADirectory, NotFound, PermissionDenied):
+        except NotADirectory, NotFound, PermissionDenied:
             is_there = False
         if is_there:
             yield retention_of(path)

@@ -77,7 +77,7 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
                 left -= len(changes)
                 if options.count and left <= 0:
                     return 0
-    except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
+    except KeyboardInterrupt, asyncio.CancelledError, Unavailable:
         if reported is not None:
             print(f"nokv: to continue: --since {reported}", file=sys.stderr)
         raise

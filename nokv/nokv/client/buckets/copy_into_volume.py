@@ -199,7 +199,7 @@ class Copier:
                         await store_again(home, self._options, view, index, ranges, inline=True)
                     )
                     return _size(view, index)
-                except (GenerationMismatch, ObjectMissing):
+                except GenerationMismatch, ObjectMissing:
                     before, at = view, At(view.attr.view, view.attr.inode)
                     view = await fetch_map(home, self._options, at, base, CHUNK_BYTES)
                     is_same = (view.attr, foreign_extents(view, index)) == (before.attr, extents)

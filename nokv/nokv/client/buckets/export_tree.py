@@ -104,9 +104,7 @@ class Tree:
         """Return the key of the regular file that has the bytes of a wanted key."""
         return link.content if (link := self._links.get(key)) else key
 
-    async def read_many(
-        self, rows: Sequence[Row]
-    ) -> AsyncGenerator[tuple[Row, bytes | Exception], None]:
+    async def read_many(self, rows: Sequence[Row]) -> AsyncGenerator[tuple[Row, bytes | Exception]]:
         """Yield each row with the bytes of its file, or with its error."""
         files = [(self._file(row.key), row) for row in rows]
         for handle, group in groupby(files, lambda one: self._handle(one[0])):

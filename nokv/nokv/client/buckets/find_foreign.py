@@ -124,9 +124,7 @@ async def foreign_uses(
                         break
 
 
-async def _rows(
-    core: Core, options: Options, scan: FindForeign
-) -> AsyncGenerator[ForeignRow, None]:
+async def _rows(core: Core, options: Options, scan: FindForeign) -> AsyncGenerator[ForeignRow]:
     async def read(after: bytes) -> ForeignReply:
         return await query(core, options, replace(scan, after=after), ForeignReply)
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nokv.client.buckets import import_inventory
 from nokv.client.buckets.import_inventory import Inventory
@@ -33,8 +33,6 @@ COMMAND_BYTES: Final = 512 * 1024
 _OP_BYTES: Final = 256
 _NAME_BYTES: Final = 64
 """The bytes that are counted for an operation, and for each name of its path."""
-
-T = TypeVar("T")
 
 
 class Totals(NamedTuple):
@@ -181,7 +179,7 @@ def _cost(directory: str, file: ImportedFile) -> int:
     return min(IMPORT_BYTES_MAX, max(least, _NAME_BYTES + map_bytes(key, file)))
 
 
-def _batches(items: Iterator[tuple[T, int]]) -> Iterator[tuple[tuple[T, ...], int]]:
+def _batches[T](items: Iterator[tuple[T, int]]) -> Iterator[tuple[tuple[T, ...], int]]:
     """Yield groups of up to COMMAND_BYTES, or of one larger item, with their bytes."""
     batch, total = list[T](), 0
     for item, n_bytes in items:
@@ -194,7 +192,7 @@ def _batches(items: Iterator[tuple[T, int]]) -> Iterator[tuple[tuple[T, ...], in
         yield tuple(batch), total
 
 
-async def _in_threads(items: Iterator[T]) -> AsyncIterator[T]:
+async def _in_threads[T](items: Iterator[T]) -> AsyncIterator[T]:
     """Yield the items of an iterator that blocks, while the event loop renews the session."""
     while (item := await asyncio.to_thread(next, items, None)) is not None:
         yield item

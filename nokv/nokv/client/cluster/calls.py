@@ -67,7 +67,6 @@ HALF_DONE: Final = (CrossesShard, NotFound, NotReady, Stale)
 
 _WITH_MAPS: Final = frozenset({BodyMap, BodyMaps, Lookup})
 
-T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Awaitable[Any]])
 
 
@@ -111,7 +110,7 @@ def on_its_shard(*, first: bool = False) -> Callable[[M], M]:
     return wrap
 
 
-async def ask(core: Core, options: Options, read: Read, kind: type[T]) -> T:
+async def ask[T](core: Core, options: Options, read: Read, kind: type[T]) -> T:
     """Return what `query` returns, from the shard that has the addresses in `read`."""
     _, value = await on_shard(core, options, read, lambda one: query_version(one, options, read))
     return expect(value, kind)
@@ -131,7 +130,7 @@ def change(
     )
 
 
-async def query(core: Core, options: Options, read: Read, kind: type[T]) -> T:
+async def query[T](core: Core, options: Options, read: Read, kind: type[T]) -> T:
     """Return the answer to a read, which is a `kind`. Raises as `query_version`."""
     return expect((await query_version(core, options, read))[1], kind)
 
@@ -184,7 +183,7 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
     return reply.version, reply.value
 
 
-async def with_placed(core: Core, options: Options, value: T) -> T:
+async def with_placed[T](core: Core, options: Options, value: T) -> T:
     """Return attributes or a listing with what the shards of placed directories report.
 
     If a shard does not answer soon, the rest of a listing is worth more. Answers of further shards
@@ -212,7 +211,7 @@ async def with_placed(core: Core, options: Options, value: T) -> T:
                     attr = (await ask(core, options, GetAttr(At(entry.view)), AttrReply)).attr
             except HALF_DONE:
                 pass
-            except (TimeoutError, Unavailable):
+            except TimeoutError, Unavailable:
                 shard, name = placed[entry.view].shard, text_of(entry.name)
                 message = f"shard {shard} did not answer for {name!r}: its attributes may be old"
                 core.shards.on_silent(Unavailable(message))

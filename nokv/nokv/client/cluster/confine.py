@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -16,10 +16,8 @@ from msgspec.structs import replace
 from nokv.errors import OutsideRoot
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, text_of
 
-T = TypeVar("T")
 
-
-def confine(value: T, root: tuple[bytes, ...]) -> T:
+def confine[T](value: T, root: tuple[bytes, ...]) -> T:
     """Return a command or read, whose addresses cannot leave the directory `root`.
 
     Raises:
@@ -59,7 +57,7 @@ def _may_hold(kind: object) -> bool:
     return any(map(_may_hold, get_args(kind)))
 
 
-def readdress(value: T, change: Callable[[At], At]) -> T:
+def readdress[T](value: T, change: Callable[[At], At]) -> T:
     """Return a command or read in which `change` has replaced each address."""
     found: Any = value
     kind: type = type(value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.node_routing import Router
@@ -26,10 +26,8 @@ RECALL_S: Final = 1.0
 STALLED_PAUSE_S: Final = 0.5
 """Pause between requests that meet a cached lock after that time."""
 
-T = TypeVar("T")
 
-
-async def after_recall(
+async def after_recall[T](
     request: Callable[[], Awaitable[T]],
     stalled: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> T:

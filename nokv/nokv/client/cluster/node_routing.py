@@ -561,7 +561,7 @@ class Router:
                 if node.asking is None or node.asking.done():
                     node.asking = asyncio.create_task(self._ask_for_status(node, connection))
                 return await asyncio.shield(node.asking)
-        except (NokvError, TimeoutError):
+        except NokvError, TimeoutError:
             return None
 
     async def _ask_for_status(self, node: Node, connection: RpcConnection) -> StatusReply | None:

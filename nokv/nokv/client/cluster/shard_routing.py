@@ -210,7 +210,7 @@ class Shards:
                 async with asyncio.timeout(min(LISTING_S, first.config.deadline_s)):
                     core = await self.core(number)
                     await core.read(StatFs(), StatFsReply)
-            except (TimeoutError, Unavailable, NotReady):
+            except TimeoutError, Unavailable, NotReady:
                 self.on_silent(Unavailable(f"shard {number} does not answer: its part is missing"))
                 return None
             return core
@@ -528,7 +528,7 @@ def _lost() -> TooManyLinks:
     return TooManyLinks(message)
 
 
-async def on_shard(
+async def on_shard[T](
     core: Core,
     options: Options,
     about: object,

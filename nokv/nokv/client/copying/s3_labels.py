@@ -58,7 +58,7 @@ async def verified_etag(body: OpenBody, properties: bytes) -> str:
     """
     try:
         label = msgspec.json.decode(properties, type=Label)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return ""
     runs = label.parts or ((body.attr.size, 1),)
     if sum(n for _, n in runs) > PARTS_MAX or sum(size * n for size, n in runs) != body.attr.size:

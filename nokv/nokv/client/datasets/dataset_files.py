@@ -166,7 +166,7 @@ class DatasetFiles:
         try:
             self.may_renew = await leases.keep_dataset(core, core.options, self._snapshot)
             await self._view(fs).stat(self._root)
-        except (SnapshotGone, Forbidden, PermissionDenied, NotFound):
+        except SnapshotGone, Forbidden, PermissionDenied, NotFound:
             if self._copy is not None:
                 self._copy.stamp(0)
             raise

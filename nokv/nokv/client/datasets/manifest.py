@@ -87,7 +87,7 @@ class Manifest:
             record = self.data[start + SUM_SIZE : end]
             if xxh3_64_digest(record, self._seed ^ number) == self.data[start : start + SUM_SIZE]:
                 return msgspec.msgpack.decode(record, type=kind)
-        except (struct.error, msgspec.DecodeError, OverflowError):
+        except struct.error, msgspec.DecodeError, OverflowError:
             pass
         raise _damaged()
 

@@ -73,7 +73,7 @@ class Selection:
                 return
             try:
                 found[link.path] = await self._view.stat(link.path)
-            except (NotFound, NotADirectory, TooManyLinks):
+            except NotFound, NotADirectory, TooManyLinks:
                 pass
             except SnapshotGone:
                 raise

@@ -33,8 +33,8 @@ class KnownDamage:
             for offset in range(0, size if damaged else 0, step):
                 chunks = (await fetch_map(home, options, file, offset, step)).chunks
                 await (await home.reader()).check_intact([plan_read(chunks, offset, step)], damaged)
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             return True
-        except (PermissionDenied, Stale):
+        except PermissionDenied, Stale:
             pass
         return False

@@ -87,7 +87,7 @@ def save_all(files: Mapping[int, Fetched]) -> dict[int, OSError | None]:
 async def _write(
     local: str | os.PathLike[str],
     attr: Attr,
-    pieces: AsyncGenerator[bytes, None],
+    pieces: AsyncGenerator[bytes],
     progress: Progress | None,
 ) -> None:
     if _names_directory(local):
@@ -289,7 +289,7 @@ def _is_stream(local: str | os.PathLike[str]) -> bool:
 
 
 async def _write_stream(
-    local: str | os.PathLike[str], pieces: AsyncGenerator[bytes, None], progress: Progress | None
+    local: str | os.PathLike[str], pieces: AsyncGenerator[bytes], progress: Progress | None
 ) -> None:
     """Write into an existing device, FIFO or open file. Cancelling it ends any wait."""
     with _naming(local):

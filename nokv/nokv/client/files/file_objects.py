@@ -9,7 +9,7 @@ import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, Generic, Protocol, Self, TypeVar
+from typing import Final, Protocol, Self
 
 from nokv.client.arguments import Offset, checked_methods
 from nokv.client.files.read import OpenBody
@@ -50,10 +50,7 @@ class _Closable(Protocol):
     async def __aexit__(self, kind: object, *_: object) -> None: ...
 
 
-F = TypeVar("F", bound=_Closable)
-
-
-class Opening(Unawaited, Generic[F]):
+class Opening[F: _Closable](Unawaited):
     """A file that is not open yet: await it, or enter it with `async with`."""
 
     usage = "write `async with fs.open(path) as file:` or `file = await fs.open(path)`"

@@ -205,7 +205,7 @@ class AsyncLock:
         for at in (self._at, At(*file)):
             try:
                 attr = await self._look(at)
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable, DeadlineExceeded:
                 raise
             except NokvError:
                 continue

@@ -271,7 +271,7 @@ class _Job:
             return "it is not a directory: publish to another path"
         try:
             usage = await query(self._core, self._options, GetUsage(self._target), UsageReply)
-        except (NotFound, NotADirectory):
+        except NotFound, NotADirectory:
             return "it was removed meanwhile: publish again"
         if not (count := usage.entries):
             return 'the directory is empty: mode "replace" or "merge" fills it'

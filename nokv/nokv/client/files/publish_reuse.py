@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
-from typing import Final, LiteralString, TypeVar
+from typing import Final, LiteralString
 
 from msgspec import msgpack
 from msgspec.structs import astuple
@@ -46,8 +46,6 @@ from nokv.types.results import AtomicDone, Published
 from nokv.types.values import At, Attr, FileType, StoredObject
 from nokv.wire.codec import expect
 
-T = TypeVar("T")
-
 COPY_BYTES_MAX: Final = COPY_HOLDS_MAX * BLOCK_BYTES
 """The most that one command copies. A larger file would lose its SHA-256, so it is uploaded."""
 
@@ -66,7 +64,7 @@ CREATE TABLE starts (size, start, PRIMARY KEY (size, start)) WITHOUT ROWID;
 _GONE: Final = (NotFound, NotADirectory, PermissionDenied, Stale, CrossesShard)
 
 
-def copy_groups(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def copy_groups[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Yield the items in groups that one command can copy without delaying others."""
     group: list[T] = []
     n_bytes = 0

@@ -50,7 +50,7 @@ async def check_room(
         there = (await query(core, options, GetAttr(address(path)), AttrReply)).attr
     except NotFound:
         await query(core, options, GetAttr(At(0, 1, components(path)[:-1])), AttrReply)
-    except (NotADirectory, PermissionDenied):
+    except NotADirectory, PermissionDenied:
         raise
     except NokvError:
         return

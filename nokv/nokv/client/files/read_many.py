@@ -152,7 +152,7 @@ async def read_group(core: Core, group: Group) -> list[bytes | None]:
         if found is not None:
             chunks = {one.index: one.chunk for one in found.chunks}
             return [bytes(await read_mapped(core, found.attr, chunks, 0, found.attr.size))]
-    except (ObjectMissing, ObjectCorrupt, ObjectUnreadable, ResultTooLarge):
+    except ObjectMissing, ObjectCorrupt, ObjectUnreadable, ResultTooLarge:
         pass  # a file may have been replaced since its map was read, or only one has the error
     return [None] * len(group.files)
 
@@ -164,7 +164,7 @@ async def read_many(
     read_one: ReadOne,
     *,
     return_errors: bool = False,
-) -> AsyncGenerator[Contents, None]:
+) -> AsyncGenerator[Contents]:
     """Yield the path and contents of each file; see `ReadHandle.read_many`."""
     waiting: dict[int, Contents] = {}
     """Files that were fetched together with an earlier one: at most those of a batch."""
@@ -208,7 +208,7 @@ async def get_files(
     locate: Locate,
     get_one: Callable[[AnyPath, Local], Awaitable[Attr]],
     progress: Progress | None,
-) -> AsyncGenerator[Outcome, None]:
+) -> AsyncGenerator[Outcome]:
     """Download files, and yield the outcome of each; see `ReadHandle.get_files`."""
 
     async def save(some: list[tuple[File, bytes | None]]) -> list[Outcome]:

@@ -73,7 +73,7 @@ def _joined(pieces: Iterable[Piece]) -> list[Piece]:
     return ranges
 
 
-async def _fetch(fs: ReadHandle, ranges: list[Piece]) -> AsyncGenerator[tuple[Piece, Data], None]:
+async def _fetch(fs: ReadHandle, ranges: list[Piece]) -> AsyncGenerator[tuple[Piece, Data]]:
     """Yield the ranges in blocks."""
 
     async def read(body: OpenBody, block: Piece) -> tuple[Piece, Data]:
@@ -111,7 +111,7 @@ class _Blocks:
     """A window that moves over the blocks of all pieces."""
 
     def __init__(self, fs: SyncReadHandle[Any], pieces: list[Piece]) -> None:
-        async def start(handle: ReadHandle) -> AsyncGenerator[tuple[Piece, Data], None]:
+        async def start(handle: ReadHandle) -> AsyncGenerator[tuple[Piece, Data]]:
             return _fetch(handle, _joined(pieces))
 
         self._fs = fs

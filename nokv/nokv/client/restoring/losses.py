@@ -86,7 +86,7 @@ async def losses(core: Core, options: Options, path: str) -> Losses:
         return Losses()
     try:
         feed = await read_feed(core, options, top, [one.version for one in states])
-    except (CursorTooOld, NotSupported, PermissionDenied, Stale, Unavailable):
+    except CursorTooOld, NotSupported, PermissionDenied, Stale, Unavailable:
         return Losses()
     found = await find_removals(core, options, feed, path, await _workspace(live, top))
     is_missing = await look_up(live, path, follow=False) is None

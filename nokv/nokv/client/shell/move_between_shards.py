@@ -162,7 +162,7 @@ async def must_remain(fs: AsyncClient, target: str, source: str) -> bool:
         return True  # the nodes cannot check the rest
     try:
         await _need_removable(fs, Prune(at(target), Removal.REQUIRED, deletes_marker=True))
-    except (NotEmpty, NotPermitted):
+    except NotEmpty, NotPermitted:
         return True
     return False
 
@@ -197,7 +197,7 @@ async def clean_up_move(fs: AsyncClient, source: str, target: str) -> bool:
         await fs.lstat(_claim(fs, source, target))
         async with _claimed(fs, source, target, tree=False):
             await fs.lstat(target)
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         return False
     return True
 
@@ -218,7 +218,7 @@ async def _claimed(fs: AsyncClient, source: str, target: str, *, tree: bool) -> 
                     log.warning("waiting until another move to %s ends, or its session", target)
                     await stack.enter_async_context(fs.lock(claim))
                 found = await fs.lstat(claim)
-            except (NotFound, Stale):  # its owner has finished
+            except NotFound, Stale:  # its owner has finished
                 continue
             own = made is not None and made.version == found.version
             mark = f"{found.view:x}-{found.version:x}"
@@ -353,7 +353,7 @@ async def _copy_quota(fs: AsyncClient, source: str, target: str) -> None:
     """Give a directory the present quota of another one, as a clone would have it."""
     try:
         quota = await fs.quota(source)
-    except (NotFound, NotADirectory):  # it is only in the snapshot
+    except NotFound, NotADirectory:  # it is only in the snapshot
         return
     entries, size_bytes = quota.entries_max or None, quota.size_bytes_max or None
     if entries or size_bytes:

@@ -68,7 +68,7 @@ async def _change_tree(
         directory, after = waiting.pop()
         try:
             page = await fs.read_page(directory.source, after)
-        except (DeadlineExceeded, Unavailable):
+        except DeadlineExceeded, Unavailable:
             raise
         except NokvError as error:
             report.add(directory, "failed", error, directory.source)

@@ -194,7 +194,7 @@ async def keep_dataset(core: Core, options: Options, snapshot: SnapshotReply) ->
             await Snapshots(core, options).renew(now.name, ttl_s=LEASE_S + 2 * SPARE_S)
     except NotFound:
         raise _gone(now.name) from None
-    except (NotPermitted, PermissionDenied):
+    except NotPermitted, PermissionDenied:
         return False
     return True
 

@@ -31,7 +31,7 @@ class Source(Lister, Protocol):
 
     def get_files(
         self, files: Sequence[tuple[AnyPath, str]], *, progress: Progress | None
-    ) -> AsyncGenerator[tuple[AnyPath, Attr | OSError], None]: ...
+    ) -> AsyncGenerator[tuple[AnyPath, Attr | OSError]]: ...
 
 
 class GetTree(TreeCopy):

@@ -111,7 +111,7 @@ async def refuse_own_target(fs: Reader, target: str, path: str) -> None:
     """Raise InvalidArgument if a link to `target` would replace the file that it leads to."""
     try:
         found, there = await fs.stat(target), await fs.lstat(path)
-    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks):
+    except NotFound, NotADirectory, PermissionDenied, TooManyLinks:
         return
     if is_same(found, there):
         message = f"the link would replace {path}, which is the file that it leads to"

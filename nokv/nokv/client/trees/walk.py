@@ -59,7 +59,7 @@ async def look_up(fs: Reader, path: str, *, follow: bool = True) -> Attr | None:
     """Return the attributes of a path, or None if it does not exist."""
     try:
         return await (fs.stat(path) if follow else fs.lstat(path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

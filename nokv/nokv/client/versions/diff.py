@@ -261,7 +261,7 @@ class Comparison(Part):
             moved = snapshot_address(self._core, found, below)
             try:
                 await self._ask(GetAttr(moved), AttrReply)
-            except (NotFound, Stale):
+            except NotFound, Stale:
                 hint = f"name the directory to compare with: nokv diff {snapshot} PATH"
                 raise error.reworded(hint=hint) from None
             return _Side(moved, PRESENT)

@@ -95,7 +95,7 @@ async def is_unchanged(fs: Reader, past: SnapshotView, path: str, is_last: bool)
         return True
     try:
         was = await look_up(past, source, follow=False)
-    except (PermissionError, VersionNotPinned):
+    except PermissionError, VersionNotPinned:
         was = None
     if was is None:
         return not is_last

@@ -676,7 +676,7 @@ class Runs(Part):
         async with AsyncExitStack() as held:
             try:
                 await held.enter_async_context(lock)
-            except (NotFound, Stale, PermissionDenied):
+            except NotFound, Stale, PermissionDenied:
                 pass  # it was removed by hand and its snapshot remains, or it has mode 000
             except LockHeld:
                 message = f"a command works in copy {run.name}"

@@ -145,7 +145,7 @@ async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[boo
                 is_taken = True
             except NotFound:
                 pass
-            except (Unavailable, TimeoutError):
+            except Unavailable, TimeoutError:
                 message = f"a shard does not answer: it may have a snapshot named {name!r} too"
                 core.shards.on_silent(Unavailable(message))
         yield is_taken
@@ -310,7 +310,7 @@ class Snapshots(Part):
         copy = At(path=(*above, parts[2].encode()), follow=False, top=len(above))
         try:
             await self._ask(GetAttr(copy), AttrReply)
-        except (NotFound, NotADirectory, PermissionDenied):
+        except NotFound, NotADirectory, PermissionDenied:
             return ""
         return shown_path(join(copy.path))
 
@@ -341,7 +341,7 @@ async def stat_below(
         at = At(snapshot.view, snapshot.inode, path[len(base) : end], follow=False)
         try:
             attr = (await ask(core, options, GetAttr(at, snapshot.version), AttrReply)).attr
-        except (NotFound, PermissionDenied, CrossesShard, Stale, VersionNotPinned):
+        except NotFound, PermissionDenied, CrossesShard, Stale, VersionNotPinned:
             return None
     is_placed = attr is not None and attr.view in await core.shards.placed()
     return None if is_placed else attr

@@ -155,7 +155,7 @@ class Tree(Part):
             try:
                 data = (await self._ask(GetXattr(at, name, self._version), BytesReply)).data
                 found[label] = _acl_text(data) if name in _ACLS else f'"{decode_name(data)}"'
-            except (PermissionError, NoAttribute):
+            except PermissionError, NoAttribute:
                 found[label] = "unreadable"
         return found
 

@@ -103,7 +103,7 @@ class _Walk(NamedTuple):
                 await level.aclose()
         return None
 
-    async def _directory(self, names: Components, start: bytes) -> AsyncGenerator[Listed, None]:
+    async def _directory(self, names: Components, start: bytes) -> AsyncGenerator[Listed]:
         """Yield the keys of one directory whose names begin with `start`, and its directories."""
         base = b"".join(name + b"/" for name in names)
         if self.after > base + start + _LAST:
@@ -161,7 +161,7 @@ class _Walk(NamedTuple):
 
     async def _pages(
         self, names: Components, cursor: bytes, start: bytes
-    ) -> AsyncGenerator[DirPage, None]:
+    ) -> AsyncGenerator[DirPage]:
         bucket = self.bucket
         size = FIRST_PAGE if start or self.is_search else self.limit - len(self.found)
         for_s3 = bucket.core.router.format >= S3_FORMAT

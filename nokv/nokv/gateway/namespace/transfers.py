@@ -87,9 +87,7 @@ class Transfers:
     def _count(self, n_bytes: int) -> None:
         self.received_bytes += n_bytes
 
-    async def read(
-        self, body: OpenBody | None, start: int, end: int
-    ) -> AsyncGenerator[memoryview, None]:
+    async def read(self, body: OpenBody | None, start: int, end: int) -> AsyncGenerator[memoryview]:
         """Yield a range of a body, and close it. Only that range is fetched."""
         if body is None:
             return

@@ -80,7 +80,7 @@ async def create_bucket(call: Call) -> Response:
     except AlreadyExists:
         if not await bucket.directory():
             raise S3Error("BucketAlreadyExists", f"a file has the name {bucket.name!r}") from None
-    except (NotFound, PermissionDenied):
+    except NotFound, PermissionDenied:
         path = join(bucket.root.path).decode(errors="replace")
         message = (
             f"the token may not create {path}: run nokv workspace create {path}, or give the"
@@ -107,7 +107,7 @@ async def delete_bucket(call: Call) -> Response:
                 await change(bucket.core, bucket.options, Atomic((*first, op)), when)
             except NotPermitted as error:
                 raise S3Error("BucketNotEmpty", error.message) from None
-    except (NotEmpty, PredicateFailed):
+    except NotEmpty, PredicateFailed:
         raise S3Error("BucketNotEmpty", f"the bucket {bucket.name!r} is not empty") from None
     except MISSING:
         await bucket.need()

@@ -79,7 +79,7 @@ class Response:
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | memoryview = b""
-    rest: AsyncGenerator[memoryview, None] | None = None
+    rest: AsyncGenerator[memoryview] | None = None
 
 
 def xml(name: str, /, *children: str, **values: str | int | None) -> Response:
@@ -114,5 +114,5 @@ def seconds_of(date: str) -> int | None:
     try:
         parts = parsedate_tz(date)
         return None if parts is None else mktime_tz(parts)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -30,7 +30,7 @@ class Contents:
     """A stream of `size` bytes. After its last block, it has an ETag and a checksum."""
 
     def __init__(
-        self, pieces: AsyncGenerator[memoryview, None], size: int, algorithm: str, *more: str
+        self, pieces: AsyncGenerator[memoryview], size: int, algorithm: str, *more: str
     ) -> None:
         self.size, self.algorithm, self._pieces = size, algorithm, pieces
         self._hashes = {one: checksums.new_hash(one) for one in ("md5", algorithm, *more) if one}
@@ -143,7 +143,7 @@ class Payload(Contents):
             if self._hashes[algorithm].digest() != digest:
                 raise S3Error(code, f"the body does not match its {algorithm.upper()}")
 
-    async def _counted(self) -> AsyncGenerator[memoryview, None]:
+    async def _counted(self) -> AsyncGenerator[memoryview]:
         left = self.size
         async with aclosing(self._chunks() if self._form in _FORMS else self._plain()) as pieces:
             async for piece in pieces:
@@ -157,11 +157,11 @@ class Payload(Contents):
             raise self._too_large()
         self.size -= left  # without a length, it was the limit
 
-    async def _plain(self) -> AsyncGenerator[memoryview, None]:
+    async def _plain(self) -> AsyncGenerator[memoryview]:
         while piece := await self._request.receive():
             yield memoryview(piece)
 
-    async def _chunks(self) -> AsyncGenerator[memoryview, None]:
+    async def _chunks(self) -> AsyncGenerator[memoryview]:
         is_signed, size = self._form.startswith(_SIGNED), -1
         while size:
             head = _CHUNK.fullmatch(await self._line())

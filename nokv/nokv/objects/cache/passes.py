@@ -64,7 +64,7 @@ class Passes:
         try:
             async with asyncio.timeout(self._patience_s if self._key else None):
                 self._key, self._patience_s = await read_key(self._store), PATIENCE_S
-        except (TimeoutError, ObjectStoreUnavailable):
+        except TimeoutError, ObjectStoreUnavailable:
             if not self._key:
                 raise
             self._patience_s = min(2 * self._patience_s, 2 * KEY_S)  # the line may be slow

@@ -247,7 +247,7 @@ class TargetBucket(S3Client):
         """Return an object's properties; None if it does not exist, or may not be read."""
         try:
             found = await self._call("head_object", key)
-        except (ObjectMissing, ObjectStoreDenied):  # narrow credentials get 403 for a missing one
+        except ObjectMissing, ObjectStoreDenied:  # narrow credentials get 403 for a missing one
             return None
         marks = {name.lower(): value for name, value in found.get("Metadata", {}).items()}
         size, etag = found.get("ContentLength", 0), _etag(found.get("ETag"))

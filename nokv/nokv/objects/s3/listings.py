@@ -44,7 +44,7 @@ async def list_page(
         raise Refused(answer._replace(region=moved))
     try:
         return _parse(bytes(body))
-    except (ET.ParseError, LookupError, ValueError):
+    except ET.ParseError, LookupError, ValueError:
         raise ObjectStoreUnavailable(f"{where}: the server's answer is not a listing") from None
 
 

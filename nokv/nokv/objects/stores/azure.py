@@ -172,7 +172,7 @@ class AzureStore:
         """Delete an object. obstore sends a batch even for one, which some gateways refuse."""
         try:
             await self._delete(name, [name])
-        except (ObjectMissing, ObjectStoreUnavailable):
+        except ObjectMissing, ObjectStoreUnavailable:
             raise
         except ObjectStoreError:
             await self._ask("delete", name, partial(self._delete_blob, self.key_of(name)))

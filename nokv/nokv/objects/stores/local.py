@@ -371,7 +371,7 @@ class LocalStore:
             self._before("rmdir", str(directory))
             try:
                 directory.rmdir()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 pass
             except OSError as error:
                 if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):

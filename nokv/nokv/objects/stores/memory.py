@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from bisect import bisect_right, insort
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from nokv.errors import ObjectCorrupt, ObjectMissing, ObjectStoreError
 from nokv.objects.interface import (
@@ -18,8 +17,6 @@ from nokv.objects.interface import (
     check_name,
     check_prefix,
 )
-
-B = TypeVar("B", bytes, memoryview)
 
 
 class MemoryStore:
@@ -97,7 +94,9 @@ class MemoryStore:
         return found
 
 
-def exact_range(operation: str, name: str, data: B, offset: int, length: int | None) -> B:
+def exact_range[B: (bytes, memoryview)](
+    operation: str, name: str, data: B, offset: int, length: int | None
+) -> B:
     """Return `data[offset : offset + length]` if the object contains the whole range.
 
     Raises:

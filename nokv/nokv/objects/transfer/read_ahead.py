@@ -25,7 +25,7 @@ class ReadAhead:
 
     async def run(
         self, reads: AsyncIterator[tuple[int, Callable[[], Awaitable[T]]]], count: int
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yield the results of `reads` in their order. Run up to `count` in advance.
 
         Each item has the size of the result in bytes. An error of a read, or of `reads` itself, is

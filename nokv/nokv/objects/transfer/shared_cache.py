@@ -165,7 +165,7 @@ class SharedCaches:
         """Let the cache fetch the object again if its bytes are wrong or cut off."""
         try:
             return _checked(await self._send(address, name, headers), check)
-        except (ObjectCorrupt, ConnectionError):
+        except ObjectCorrupt, ConnectionError:
             answer = _checked(await self._send(address, name, headers | {"x-refill": "1"}), check)
         self.counts.refills += 1
         return answer

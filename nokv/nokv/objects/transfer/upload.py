@@ -250,7 +250,7 @@ class UploadAttempt:
             try:
                 async with asyncio.timeout(DISCARD_S):
                     left += await self._uploader.once.delete(names[at : at + DELETE_NAMES_MAX])
-            except (ObjectStoreError, TimeoutError):
+            except ObjectStoreError, TimeoutError:
                 return (*left, *names[at:])
         return tuple(left)
 

@@ -420,7 +420,7 @@ class SmallFiles:
         """Do nothing: each file was closed when it was read."""
 
 
-async def in_thread(threads: Executor | None, call: Callable[[], T]) -> T:
+async def in_thread[T](threads: Executor | None, call: Callable[[], T]) -> T:
     """Run a call in a thread. If the caller is cancelled, still wait for the call to end."""
     done = asyncio.get_running_loop().run_in_executor(threads, call)
     try:

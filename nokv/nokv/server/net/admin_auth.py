@@ -168,7 +168,7 @@ class AdminAuth:
             try:
                 async with asyncio.timeout(CONFIRM_S):
                     record = await self._ask()
-            except (NokvError, TimeoutError):
+            except NokvError, TimeoutError:
                 message = "this node cannot check the admin secret until it reaches a leader"
                 for peer in list(self._waiting):
                     peer.dismiss(NotReady(message))

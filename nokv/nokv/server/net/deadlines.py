@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 STEP_S: Final = 0.05
 """Deadlines are rounded up to a multiple of this."""
 
 
-class Deadlines(Generic[T]):
+class Deadlines[T]:
     """Calls `on_late` for each item that is not removed in time. All share one timer."""
 
     def __init__(self, now_s: Callable[[], float], on_late: Callable[[T], None]) -> None:

@@ -251,7 +251,7 @@ class HandoffSender:
             for hello in FrameParser(HELLO_MAX_BYTES).feed(first):
                 group = decode_hello(hello[: len(hello) - self.password_bytes]).cluster
                 return shard_of_group(self._cluster, group)
-        except (TooLarge, ReplicationError):  # shard 0 refuses it
+        except TooLarge, ReplicationError:  # shard 0 refuses it
             return 0
         return None
 

@@ -802,7 +802,7 @@ class Connection(asyncio.Protocol):
         """Answer a malformed request with an error, under its id if that can be read."""
         try:
             number = _head_decoder.decode(data).id
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError, OverflowError):
+        except msgspec.DecodeError, RecursionError, UnicodeDecodeError, OverflowError:
             self._condemn(error)
             return
         if self.greeted:

@@ -102,7 +102,7 @@ class TlsAcceptor:
             try:
                 for _ in range(ACCEPTS_A_TURN):
                     self.begin(listener.accept()[0])
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 pass
             except OSError as error:
                 log.warning("cannot accept a connection: %s", error)

@@ -153,7 +153,7 @@ class Tokens:
         try:
             async with asyncio.timeout(TRUST_S - CONFIRM_S):
                 reply = await self._ask(ids)
-        except (NokvError, TimeoutError):
+        except NokvError, TimeoutError:
             return None
         return {id_of(one.digest): one for one in reply.rows}, reply, until_s
 

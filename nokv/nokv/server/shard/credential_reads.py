@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.errors import NokvError, NotReady
 from nokv.server.shard.error_mapping import read_error
@@ -15,8 +15,6 @@ from nokv.wire.codec import expect
 from nokv_replication import Group, ReadOutcome, ReplicationError
 
 _ROOT: Final = Caller()
-
-V = TypeVar("V")
 
 
 async def read_tokens(group: Group, port: MachinePort, ids: tuple[int, ...]) -> TokensReply:
@@ -32,7 +30,7 @@ async def read_tokens(group: Group, port: MachinePort, ids: tuple[int, ...]) -> 
     return reply
 
 
-async def read_confirmed(group: Group, read: Callable[[], V]) -> V:
+async def read_confirmed[V](group: Group, read: Callable[[], V]) -> V:
     """Call `read` once the state has all that was committed before. Raises NokvError."""
     answer: asyncio.Future[V | NokvError] = asyncio.get_running_loop().create_future()
 

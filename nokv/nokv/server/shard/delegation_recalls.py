@@ -14,7 +14,7 @@ import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.errors import Delegated, Forbidden, NotLeader, NotReady, Overloaded
 from nokv.server.net.token_auth import DEFAULT_LIMITS, LimitsOf
@@ -47,7 +47,6 @@ HOLDERS_MAX: Final = 65_536
 
 
 _ROOT: Final = User()
-_K = TypeVar("_K")
 
 REPORTED_MAX: Final = 4096
 """Directories in one answer. A holder that has missed more drops all its memory."""
@@ -66,7 +65,7 @@ class _Lease:
     """The caller of the holder's token, or root."""
 
 
-def _count_down(counts: Counter[_K], keys: Iterable[_K]) -> None:
+def _count_down[K](counts: Counter[K], keys: Iterable[K]) -> None:
     for key in keys:
         counts[key] -= 1
         if not counts[key]:

@@ -668,7 +668,7 @@ class Service:
             self.proposals.locks.fail_read(call, error, again)
         except RecordDamaged as error:
             call.fail(self._integrity.found_in_read(error))
-        except (StoreFailed, MemoryError):
+        except StoreFailed, MemoryError:
             raise
         except Exception as error:
             log.exception("a read failed: %s", type(query.read).__name__)

@@ -49,7 +49,7 @@ class Digester:
     def _readable(self) -> None:
         try:
             messages = checkpoint_channel.receive(self._end)
-        except (EOFError, OSError, msgspec.DecodeError):
+        except EOFError, OSError, msgspec.DecodeError:
             self._loop.remove_reader(self._end.fileno())
             return
         for message in messages:

@@ -448,7 +448,7 @@ class Collector:
         return True
 
     async def _listed(
-        self, session: int, spans: AsyncGenerator[tuple[int, int], None]
+        self, session: int, spans: AsyncGenerator[tuple[int, int]]
     ) -> AsyncIterator[list[ObjectInfo]]:
         """Yield the objects of these ranges of a session's uploads, page by page.
 
@@ -481,7 +481,7 @@ class Collector:
 
 async def _unpublished(
     node: Node | Second, listed: _Listed, first: int, end: int
-) -> AsyncGenerator[tuple[int, int], None]:
+) -> AsyncGenerator[tuple[int, int]]:
     """Yield the ranges [first, last] of unpublished uploads in [first, end).
 
     Requests the rest of a long list of published uploads when it is needed. A later reply is
@@ -514,7 +514,7 @@ def _drops_of(page: DropsReply) -> Sequence[DropReply]:
     return page.drops
 
 
-async def _spans(uploads: Iterable[int]) -> AsyncGenerator[tuple[int, int], None]:
+async def _spans(uploads: Iterable[int]) -> AsyncGenerator[tuple[int, int]]:
     for upload in uploads:
         yield upload, upload
 

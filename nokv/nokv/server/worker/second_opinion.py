@@ -143,7 +143,7 @@ class SecondOpinion:
             await client.close()
 
 
-async def at_two_replicas(fs: AsyncClient, ask: Callable[[], Awaitable[V]]) -> list[V]:
+async def at_two_replicas[V](fs: AsyncClient, ask: Callable[[], Awaitable[V]]) -> list[V]:
     """Run `ask` twice, while all reads of a client go to one replica of each shard, then another.
 
     Raises NokvError.

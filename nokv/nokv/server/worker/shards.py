@@ -98,7 +98,7 @@ class ShardKeeper:
                 with suppress(NotSupported):
                     await self._pass_on_history(other, is_ending=shard.ending)
                 return shard.ending and await self._is_empty(other, shard.number)
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             if shard.ending:
                 # If adding it was not finished, it has no data, and its group may never begin.
                 with suppress(NotFound):

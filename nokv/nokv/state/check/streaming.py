@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
 from nokv.state.store.records import Job, decode_job, is_whiteout
 from nokv.state.store.txn import Present
-
-T = TypeVar("T")
 
 Sort = Callable[[Iterator[bytes]], Iterable[bytes]]
 """`sorted`, or a function that sorts on disk."""
@@ -33,7 +31,7 @@ def jobs_of(present: Present) -> Iterator[Job]:
     return (decode_job(value) for _, value in rows)
 
 
-class Records(Generic[T]):
+class Records[T]:
     """The decoded records of a family: the views' own ones, without whiteouts."""
 
     def __init__(

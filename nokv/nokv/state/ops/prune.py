@@ -80,7 +80,7 @@ def _changeable_parent(ctx: Context, found: Found) -> Found | None:
     parent = need_inode(ctx.txn, found.view, found.inode.parent)
     try:
         may_delete(parent, found.inode, ctx.caller, ctx.counters.format)
-    except (PermissionDenied, NotPermitted):
+    except PermissionDenied, NotPermitted:
         return None
     is_placed = ctx.counters.shard and not found.view and not parent.parent
     return None if is_placed else Found(found.view, found.inode.parent, parent, 0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -51,10 +51,8 @@ NAMES_MAX = 256
 
 REPLACED_MAX = 16
 
-T = TypeVar("T")
 
-
-def without_hashes(source: MomentSource, caller: Caller, reply: T) -> T:
+def without_hashes[T](source: MomentSource, caller: Caller, reply: T) -> T:
     """Return a reply without the hashes of unreadable contents, which can reveal short secrets."""
     found: Any = reply
     if isinstance(reply, DirPage) and caller.uid:
@@ -141,7 +139,7 @@ def _moment(shard: Shard, caller: Caller, starts: list[At], stored: StoredMoment
             found = _find(source, caller, at)
         except VersionNotPinned:
             continue
-        except (NotFound, NotADirectory, Stale):
+        except NotFound, NotADirectory, Stale:
             return absent
         except NokvError:
             return None

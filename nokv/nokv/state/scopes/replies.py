@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from nokv.state.context import is_alive, load_attr, need_inode
@@ -15,12 +13,8 @@ from nokv.types.reads import AttrReply, DirEntry, DirPage, EventsReply, SeenInod
 from nokv.types.results import Made
 from nokv.types.values import Attr, Caller
 
-T = TypeVar("T")
-H = TypeVar("H", Attr, Node)
-S = TypeVar("S", AttrReply, DirEntry, SeenInode)
 
-
-def shown(present: Source, caller: Caller, cover: Cover, reply: T) -> T:
+def shown[T](present: Source, caller: Caller, cover: Cover, reply: T) -> T:
     """Return a reply without the hashes of unreadable files, and without w in read scopes.
 
     A short secret can be found from its hash.
@@ -40,13 +34,15 @@ def shown(present: Source, caller: Caller, cover: Cover, reply: T) -> T:
     return found  # type: ignore[return-value]
 
 
-def shown_result(caller: Caller, value: T) -> T:
+def shown_result[T](caller: Caller, value: T) -> T:
     """Return the result of a command without the hash of an unreadable file."""
     found: object = Made(_hashed(caller, value.attr)) if isinstance(value, Made) else value
     return found  # type: ignore[return-value]
 
 
-def _seen(present: Source, caller: Caller, cover: Cover, one: S) -> S:
+def _seen[S: (AttrReply, DirEntry, SeenInode)](
+    present: Source, caller: Caller, cover: Cover, one: S
+) -> S:
     if one.attr is None:
         return one
     access = (
@@ -68,7 +64,7 @@ def _acl_lets_read(present: Source, caller: Caller, attr: Attr) -> bool:
     return is_current and may(need_inode(present, attr.view, attr.inode), caller, R)
 
 
-def _hashed(caller: Caller, one: H) -> H:
+def _hashed[H: (Attr, Node)](caller: Caller, one: H) -> H:
     """Return attributes with the hash only if the mode alone lets the caller read the file."""
     if one.uid == caller.uid:
         return one

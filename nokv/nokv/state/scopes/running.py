@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.state.context import Context
 from nokv.state.scopes import needs
 from nokv.state.scopes.guard import Guard
 from nokv.state.scopes.replies import shown_result
 from nokv.state.tree.permissions import as_owner
-
-T = TypeVar("T")
 
 
 def check_command(ctx: Context, op: object) -> None:
@@ -20,7 +18,7 @@ def check_command(ctx: Context, op: object) -> None:
         needs.check(Guard(ctx.txn, ctx.caller, ctx.session_id, ctx.cluster_ns), op)
 
 
-def run_checked(ctx: Context, op: object, handler: Callable[[Context, Any], T]) -> T:
+def run_checked[T](ctx: Context, op: object, handler: Callable[[Context, Any], T]) -> T:
     """Check an operation of a token, and apply it."""
     check_command(ctx, op)
     caller = ctx.caller

@@ -10,7 +10,7 @@ which fields exist.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import msgspec
 from xxhash import xxh3_64_digest
@@ -35,8 +35,6 @@ _NIL = b"\xc0"
 
 _PAIR, _TRIPLE, _EIGHT_BYTES = b"\x92", b"\x93", b"\xc4\x08"
 """Headers of MessagePack."""
-
-T = TypeVar("T")
 
 
 class Counters(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

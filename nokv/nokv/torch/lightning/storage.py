@@ -94,7 +94,7 @@ def peek(path: str, key: str) -> str | None:
     try:
         with fs.open(name, "rb") as file, zipfile.ZipFile(file) as archive:
             data = archive.read(archive.namelist()[0].partition("/")[0] + "/data.pkl")
-    except (FileNotFoundError, LookupError, zipfile.BadZipFile):
+    except FileNotFoundError, LookupError, zipfile.BadZipFile:
         return ""
     strings = (one for _, one, _ in pickletools.genops(data) if isinstance(one, str))
     return next(strings, "") if key in strings else None

@@ -6,14 +6,12 @@ import copy
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 from torch.distributed._shard.sharded_tensor import ShardedTensor
 from torch.distributed.tensor import DTensor
-
-T = TypeVar("T")
 
 Path = tuple[Any, ...]
 """The keys and the positions in lists that lead to a value."""
@@ -22,7 +20,7 @@ SCALARS = frozenset({bool, bytes, float, int, str, type(None)})
 
 
 @dataclass
-class PerRank(Generic[T]):
+class PerRank[T]:
     """Marks a part of a state that differs between ranks, such as a data loader.
 
     Each rank loads what it has saved. A load on another number of ranks raises InvalidArgument.

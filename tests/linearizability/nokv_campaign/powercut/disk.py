@@ -137,7 +137,7 @@ class PowerCutDisk:
             if self._server.stdin is not None:
                 self._server.stdin.close()
             self._server.wait(timeout=10)
-        except (subprocess.TimeoutExpired, BrokenPipeError):
+        except subprocess.TimeoutExpired, BrokenPipeError:
             self._server.kill()
             self._server.wait()
         finally:

@@ -8,14 +8,12 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.errors import LockHeld
 from nokv_campaign.record import MOUNT, Client, DoorOutcomeUnknown
 from nokv_campaign.workloads.files import call
 from nokv_campaign.workloads.workload import Step, Workload
-
-T = TypeVar("T")
 
 FOLDER: Final = "sqlite"
 NAMES: Final = tuple(f"db-{number}" for number in range(8))
@@ -108,7 +106,7 @@ def _number(db: sqlite3.Connection) -> int:
     return int(db.execute("select n from counter").fetchall()[0][0])
 
 
-async def _call(work: Callable[[], T]) -> T:
+async def _call[T](work: Callable[[], T]) -> T:
     try:
         return await call(work)
     except sqlite3.DatabaseError as error:  # it reports EIO as corruption too

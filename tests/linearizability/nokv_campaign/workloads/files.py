@@ -6,14 +6,11 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
-from typing import TypeVar
 
 from nokv_campaign.record import MOUNT, DoorError, DoorOutcomeUnknown
 
-T = TypeVar("T")
 
-
-async def call(work: Callable[[], T]) -> T:
+async def call[T](work: Callable[[], T]) -> T:
     """Run system calls, which may block.
 
     Raises:
@@ -29,7 +26,7 @@ async def call(work: Callable[[], T]) -> T:
         raise DoorOutcomeUnknown(MOUNT, kind, str(error)) from error
 
 
-async def below(directory: str, work: Callable[[int], T]) -> T:
+async def below[T](directory: str, work: Callable[[int], T]) -> T:
     """Run calls with a directory's descriptor, so that no name seems absent without a mount."""
 
     def run() -> T:

@@ -116,7 +116,7 @@ async def _refuse(client: Client, key: str, what: str, work: Awaitable[object]) 
     async def attempt() -> str:
         try:
             await work
-        except (NotFound, PermissionDenied, TokenRefused):
+        except NotFound, PermissionDenied, TokenRefused:
             return REFUSED
         return f"a token could {what}"
 

@@ -146,7 +146,7 @@ async def _through_sdk(client: Client, path: str, size: int) -> None:
     async def write() -> None:
         try:
             await fs.write_bytes(client.path(f"{WORKSPACE}/{path}"), _body(value), if_absent=True)
-        except (AlreadyExists, ObjectStoreError, OutcomeUnknown, SessionExpired):
+        except AlreadyExists, ObjectStoreError, OutcomeUnknown, SessionExpired:
             raise  # Other faults explain these.
         except NokvError as error:
             refusals.append(f"{type(error).__name__}: {error}")

@@ -415,7 +415,7 @@ class Scene:
         for snapshot in await admin.snapshots.list(TOP):
             try:
                 await admin.snapshots.delete(snapshot.name)
-            except (nokv.errors.SnapshotGone, nokv.errors.NotFound):  # It has just expired.
+            except nokv.errors.SnapshotGone, nokv.errors.NotFound:  # It has just expired.
                 continue
         for name in await admin.listdir(CLONES):
             await admin.remove_tree(f"{CLONES}/{name}")

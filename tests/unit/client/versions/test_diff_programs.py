@@ -129,6 +129,6 @@ async def _step(fs: AsyncClient, chance: random.Random) -> list[str]:
                 await fs.rollback(one, there)
             case "replace":
                 await fs.publish(there, {"a": data, "b/c": b"1"}, "replace")
-    except (NokvError, OSError):
+    except NokvError, OSError:
         return []
     return [f"{kind} {one} {there} {data!r}"]

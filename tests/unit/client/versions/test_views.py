@@ -410,7 +410,7 @@ def test_a_workspace_that_changes_while_it_is_deleted() -> None:
             while not deletion.done():
                 try:
                     await other.create(f"/ws/f{busy}")
-                except (NotFound, AlreadyExists):
+                except NotFound, AlreadyExists:
                     await asyncio.sleep(0)
             await deletion
         assert not await fs.exists("/ws")

@@ -168,7 +168,7 @@ class World:
                 running.append(kind())
             try:  # old messages remain in flight for long
                 next(one := random.choice((running[-1], random.choice(running))))
-            except (StopIteration, NokvError):
+            except StopIteration, NokvError:
                 running.remove(one)
                 self.walk()
             if random.random() < 0.1:

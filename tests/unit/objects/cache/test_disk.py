@@ -571,7 +571,7 @@ def test_every_rule_is_needed(rule: str, world: World) -> None:
         with pytest.MonkeyPatch.context() as patch:
             try:
                 asyncio.run(one(World(world.directory / one.__name__, patch)))
-            except (AssertionError, OSError, pytest.fail.Exception):
+            except AssertionError, OSError, pytest.fail.Exception:
                 print(f"{rule}: found by {one.__name__}")
                 return
     pytest.fail("all cases pass without it")

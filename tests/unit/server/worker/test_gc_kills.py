@@ -216,7 +216,7 @@ class Story:
                 (ChunkMap(0, parts, extents),),
             )
             await node.call("propose Publish", lambda: self.propose(op, session))
-        except (Killed, NokvError):
+        except Killed, NokvError:
             pass  # its outcome is open: it is settled by the session's end
 
     async def pack(self, session: int, *names: bytes) -> None:

@@ -106,7 +106,7 @@ def test_a_rule_that_is_switched_off_is_missed(rule: str, monkeypatch: pytest.Mo
     for seed in (*range(count), *more):
         try:
             World(seed).run()
-        except (AssertionError, NokvError, KeyError):
+        except AssertionError, NokvError, KeyError:
             return
     pytest.fail(f"every program went well without: {rule}")
 

@@ -41,7 +41,7 @@ def read_events(data: bytes, state: State) -> State:
             break
         try:
             _add_event(data[at + _HEADER.size : end], state)
-        except (ValueError, LookupError, TypeError, struct.error):
+        except ValueError, LookupError, TypeError, struct.error:
             state.problem = state.problem or f"the record at byte {state.end + at} is no event"
         at = end + _FOOTER_BYTES
     state.end += at

@@ -71,7 +71,7 @@ def load_json(data: bytes) -> object:
     """Return a JSON document. Python's own parser accepts NaN, and is slower."""
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return json.loads(decoded(data))
 
 

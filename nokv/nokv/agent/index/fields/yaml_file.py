@@ -75,7 +75,7 @@ class _Values:
             return str(node.value)
         try:
             return self._scalars.construct_object(node)
-        except (ValueError, yaml.YAMLError):
+        except ValueError, yaml.YAMLError:
             return str(node.value)  # a tag of another program
 
     def _mapping(self, node: yaml.MappingNode) -> dict[object, object]:

@@ -38,7 +38,7 @@ def check_new(top: Path, branch: str) -> None:
     try:
         # The output differs for a shorthand such as @{-1}.
         checked = repository.run("check-ref-format", "--branch", branch).strip()
-    except (NotSupported, ValueError):
+    except NotSupported, ValueError:
         checked = b""
     if checked != os.fsencode(branch) or not branch.isprintable():
         raise InvalidArgument("{!r} is not a valid name for a branch", branch)

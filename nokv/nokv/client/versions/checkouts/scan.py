@@ -121,7 +121,7 @@ class Scanner:
         for prefix in waiting:  # the loop extends this list
             try:
                 waiting += self._list(top, prefix, found)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 if prefix == start:
                     raise
             except PermissionError:

@@ -230,7 +230,7 @@ class Update:
             yield
         except PermissionError:
             raise self._scanner.unreadable(path) from None
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, NotADirectoryError, IsADirectoryError:
             pass
         except OSError as error:
             if error.errno not in (errno.ELOOP, errno.EINVAL, errno.ENXIO):

@@ -54,7 +54,7 @@ class Uncommitted:
         self._base, self._copy, _ = trees
         self._first = sides.base
         self._settings, self._transfer = settings, transfer
-        self._rules = [*map(self._rules_of, trees, sides)]
+        self._rules = [*map(self._rules_of, trees, sides, strict=False)]
         tracked = [{entry[0] for entry in one.index.entries} for one in sides]
         self._skipped = _skipped(sides.source)
         entries = sides.base.index.entries | sides.source.index.entries

@@ -79,9 +79,9 @@ class Contents:
             return await have_same_chunks(left, right, one.node.size)
         except PermissionDenied:
             return await self._have_same_maps(one, other)
-        except (ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
+        except ImportedObjectChanged, ObjectUnreadable:  # at worst, a conflict
             return False
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             older, newer = sorted((one, other), key=lambda item: item.node.generation)
             if await self._is_only_damaged(older, newer):
                 return False
@@ -111,7 +111,7 @@ class Contents:
         async def read() -> bytes:
             try:
                 return await self._read(item, 0, length)
-            except (PermissionDenied, ImportedObjectChanged, ObjectUnreadable):
+            except PermissionDenied, ImportedObjectChanged, ObjectUnreadable:
                 return b""
 
         return self._loader.fact((item.at, item.version, length), read)

@@ -88,7 +88,7 @@ async def of_source(states: States, view: int) -> str:
             seen |= level
             waiting.clear()
             await states.loader.each(level, note)
-    except (PermissionDenied, ResultTooLarge):
+    except PermissionDenied, ResultTooLarge:
         return ""
     return digest((view, sorted(rows)))
 

@@ -45,7 +45,7 @@ class Missing(Exception):
     """Something is not loaded yet. Change nothing before the last read that may raise this."""
 
 
-def _missed(items: Iterable[T], work: Callable[[T], object]) -> list[T]:
+def _missed[T](items: Iterable[T], work: Callable[[T], object]) -> list[T]:
     missed = []
     for item in items:
         try:

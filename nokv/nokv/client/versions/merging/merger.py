@@ -203,7 +203,7 @@ async def discard(
     async with AsyncExitStack() as stack:
         try:
             return await _Pinning(core, options, stack).discard(clone, origin, expect, removal)
-        except (expectations.Unexpected, PredicateFailed):
+        except expectations.Unexpected, PredicateFailed:
             raise _unexpected(decode_name(clone.path)) from None
 
 
@@ -592,7 +592,7 @@ class _Attempt(_Pinning):
             some = replace(some, chown_to=op.seen if op.chown else "")
             try:
                 last = (await self._send_steps(some, plan.subjects[done : done + count])).version
-            except (CopyTooLarge, TooLarge):
+            except CopyTooLarge, TooLarge:
                 if count == 1:
                     raise
                 count //= 2

@@ -57,7 +57,7 @@ class Pattern:
         try:
             with warnings.catch_warnings(action="ignore", category=FutureWarning):  # for `[[]`
                 self._spec = GitIgnoreSpec.from_lines([_by_bytes(line)])
-        except (ValueError, re.error):
+        except ValueError, re.error:
             raise _invalid(text) from None
 
     def matches(self, names: list[str], *, is_directory: bool) -> bool:

@@ -521,7 +521,7 @@ class Watches:
         except RecordDamaged as error:
             self.end_all(self.on_damage(error))
             return
-        except (StoreFailed, MemoryError, AssertionError):
+        except StoreFailed, MemoryError, AssertionError:
             raise
         except Exception as error:
             # An unexpected error ends the watches but not the node; their clients receive it.

@@ -232,7 +232,7 @@ class Update:
             raise _partly()  # it could use rights that `need_whole` does not see any more
         try:
             return self._repeats(step)
-        except (NokvError, _Outside):  # the step reports the error itself
+        except NokvError, _Outside:  # the step reports the error itself
             return False
         finally:
             if isinstance(step, Rename | Link):

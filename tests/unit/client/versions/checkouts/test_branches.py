@@ -111,7 +111,7 @@ def test_no_link_in_the_copy_is_followed(fs, path):
     sh("commit b 0")
     try:
         fs.runs.follow("fix")
-    except (errors.NotSupported, errors.NotADirectory):
+    except errors.NotSupported, errors.NotADirectory:
         assert path not in {"refs/heads/main", "nokv-given-refs"}
     assert not list(fs.diff("before"))
 

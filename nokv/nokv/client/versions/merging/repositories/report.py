@@ -186,7 +186,7 @@ class _History:
                 tree, (files.source, files.target), self._commits.sides, files.local(tree)
             )
             stage, squash = paths.commands(git, files.changes, committed)
-        except (ValueError, ResultTooLarge, PermissionError):
+        except ValueError, ResultTooLarge, PermissionError:
             return read, ("choose the files to commit", f"{git} add -i && {git} commit")
         keep = [f"{git} merge -s ours --no-ff --no-commit {own[0]}", *stage, f"{git} commit"]
         ways = ("keep them", keep * may_keep), ("squash them", squash)
