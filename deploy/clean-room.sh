@@ -49,17 +49,22 @@ certificates=${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt}
 cp /etc/apt/apt.conf.d/*proxy* "$room/etc/apt/apt.conf.d/" 2>/dev/null || true
 
 inside() {
-    env -i HOME=/tmp LANG=C.UTF-8 TERM="${TERM:-dumb}" PATH=/usr/sbin:/usr/bin:/sbin:/bin \
+    env -i HOME=/tmp LANG=C.UTF-8 TERM="${TERM:-dumb}" PATH=/opt/python/bin:/usr/sbin:/usr/bin:/sbin:/bin \
         PIP_CERT=/etc/clean-room.crt SSL_CERT_FILE=/etc/clean-room.crt \
         ${PIP_INDEX_URL:+PIP_INDEX_URL="$PIP_INDEX_URL"} ${https_proxy:+https_proxy="$https_proxy"} \
         ${http_proxy:+http_proxy="$http_proxy"} \
         chroot "$room" /bin/sh -euc "$1"
 }
 
-echo "== apt-get install git make python3"
+echo "== apt-get install git make"
 inside 'apt-get update -qq
         DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-            git make python3 >/dev/null'
+            git make >/dev/null'
+
+echo "== installing Python from conda-forge, because Debian's is too old"
+make -s -C "$repository" venv
+python=$("$repository/.venv/bin/python" -m nokv.testing.programs python-3.14)
+[ -e "$room/opt/python" ] || cp -a "${python%/bin/python}" "$room/opt/python"
 
 echo "== cloning $(git -C "$repository" rev-parse --short HEAD)"
 rm -rf "$room/srv/nokv"

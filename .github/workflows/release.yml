@@ -18,11 +18,14 @@ jobs:
         with:
           fetch-depth: 0 # the tests of upgrades run released commits
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Check that the tag is the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
       - name: Let the tests' users make namespaces
         run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
-      - run: sudo make dist test test-more
+      - run: sudo PYTHON="$(command -v python3)" make dist test test-more
       - name: Build the image
         run: |
           image="nokv:${GITHUB_REF_NAME#v}"

@@ -21,16 +21,22 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades run released commits
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Let the tests' users make namespaces
         run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
-      - run: sudo bash .ci/run MINUTES=90 # mounts and containers need root
+      - run: sudo PYTHON="$(command -v python3)" bash .ci/run MINUTES=90 # mounts and containers need root
 
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v6
-      - run: sudo make site dist
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: sudo PYTHON="$(command -v python3)" make site dist
 
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -60,9 +66,12 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Let the tests' users make namespaces
         run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
-      - run: sudo make ${{ matrix.target }}
+      - run: sudo PYTHON="$(command -v python3)" make ${{ matrix.target }}
 
   search:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -77,6 +86,9 @@ jobs:
           - tests.schedules --minutes 60 --first-seed
     steps:
       - uses: actions/checkout@v6
-      - run: sudo make venv
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: sudo PYTHON="$(command -v python3)" make venv
       - name: Search from a seed that no earlier night has tried
         run: sudo .venv/bin/python -m ${{ matrix.search }} "$(date +%s)"

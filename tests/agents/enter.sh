@@ -46,6 +46,8 @@ git config --global user.name Alice
 git config --global user.email alice@example.org
 
 export GOOGLE_GEMINI_BASE_URL=http://localhost:8000
+python=$(realpath "$agents/aider/bin/python")
+sed -i "s|/aider-chat\"|&, \"${python%/bin/*}\"|" .config/nokv/grants.toml
 sed -i 's/"GEMINI_API_KEY"/&, "GOOGLE_GEMINI_BASE_URL"/' .config/nokv/grants.toml
 model=http://localhost:8000/v1
 for home in . agents/codex agents/aider agents/gemini agents/opencode; do

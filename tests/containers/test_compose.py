@@ -14,21 +14,21 @@ from pathlib import Path
 
 import pytest
 from tests.containers.engine import Engine, engine, missing
+from tests.hosts.software import add_python
 
 from nokv.testing.programs import program
 
 ROOT = Path(__file__).parents[2]
-BASE = "python:3.13-slim"
+BASE = "python:3.15-slim"
 STORE = "chrislusf/seaweedfs:4.18"
 DEBIAN = "bookworm"
-PACKAGES = "python3,python3-venv,wget"
+PACKAGES = "wget"
 
 pytestmark = [
     pytest.mark.images,
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(missing()), reason=f"no containers here: {missing()}"),
     pytest.mark.skipif(shutil.which("debootstrap") is None, reason="debootstrap is not installed"),
-    pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason=f"{DEBIAN} has Python 3.11"),
 ]
 
 
@@ -53,6 +53,7 @@ def _docker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
     make = f"debootstrap --variant=minbase --include={PACKAGES} {DEBIAN} tree {mirror}"
     sh(make, "unshare", "--mount", cwd=folder)
+    add_python(folder / "tree", "python-3.15")
     with engine() as running:
         sh(f"tar -C tree -c . | docker import - {BASE}", *running.enter, cwd=folder)
         shutil.copy(program("seaweedfs"), folder / "tree" / "usr" / "bin")
@@ -65,7 +66,7 @@ def _folder(docker: Engine, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the published files, after they have built the image."""
     folder = tmp_path_factory.mktemp("published")
     shutil.copytree(ROOT / "deploy", folder / "deploy")
-    pip = f"{sys.executable} -m pip wheel --quiet --wheel-dir {folder / 'deploy'}"
+    pip = f"{sys.executable} -m pip --python {program('python-3.15')} wheel --quiet -w {folder}/deploy"
     sh(f"{pip} '.[server,mount,campaign,console,csi]'", cwd=ROOT)
     compose(docker, folder, "build --build-arg PIP_NO_INDEX=1")
     return folder

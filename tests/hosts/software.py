@@ -19,6 +19,7 @@ BIN = Path(sys.executable).parent
 CACHE = Path.home() / ".cache/nokv-hosts"
 RELEASE = "d39aff51"
 """The commit of the latest release, 0.5.0."""
+PYTHON = "python-3.14"
 PACKAGES = (
     "systemd-sysv,systemd-container,dbus,ifupdown,openssh-server,sudo,python3-venv,fuse3,"
     "nginx,libnginx-mod-http-js"
@@ -45,23 +46,43 @@ def _cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
 
 
 def image() -> Path:
-    """Return the root directory of a Debian 12 without NoKV."""
+    """Return the root directory of a Debian 12 without NoKV. Its `python3` is conda-forge's."""
     # In a namespace, because an interrupted debootstrap leaves its mounts behind.
     command = "unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={PACKAGES}"
     mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-    return _cached("debian", PACKAGES, lambda to: _run(*command, "bookworm", to, *mirror))
+
+    def build(to: Path) -> None:
+        _run(*command, "bookworm", to, *mirror)
+        add_python(to, PYTHON)
+
+    return _cached("debian", f"{PACKAGES} {PYTHON}", build)
+
+
+def add_python(root: Path, name: str) -> None:
+    """Give a Debian a newer `python3` than its own."""
+    shutil.copytree(program(name).parents[1], root / "opt/python", symlinks=True)
+    (root / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
 
 
 def dependencies() -> Path:
-    """Return a folder with all wheels that the image's Python needs to build and run NoKV."""
-    locks = [ROOT / f"requirements/{name}.lock" for name in ("server", "build")]
+    """Return a folder with all wheels that NoKV needs, and the release on Debian's Python."""
+    names = [f"requirements/{name}.lock" for name in ("server", "build")]
+    locks = {
+        PYTHON: "".join((ROOT / name).read_text() for name in names),
+        "python-3.11": subprocess.check_output(
+            ["git", "show", *(f"{RELEASE}:{name}" for name in names)], cwd=ROOT, text=True
+        ),
+    }
 
     def build(to: Path) -> None:
-        python = sys.executable if sys.version_info[:2] == (3, 11) else program("python-3.11")
-        pip = sys.executable, "-m", "pip", "--quiet", "--python", python
-        _run(*pip, "wheel", "--use-pep517", "--wheel-dir", to, *(f"-r{one}" for one in locks))
+        for python, lock in locks.items():
+            pip = sys.executable, "-m", "pip", "--quiet", "--python", program(python)
+            with tempfile.NamedTemporaryFile("w") as file:
+                file.write(lock)
+                file.flush()
+                _run(*pip, "wheel", "--use-pep517", "--wheel-dir", to, "-r", file.name)
 
-    return _cached("wheels", "".join(one.read_text() for one in locks), build)
+    return _cached("wheels", "".join(locks.values()), build)
 
 
 def build(kind: str, to: Path, source: Path = ROOT) -> Path:

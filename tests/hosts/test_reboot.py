@@ -60,7 +60,7 @@ def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
     playbook.variables["nokv_mounts"] = [
         {"path": f"/mnt/{name}", "subdir": f"/{name}", **more} for name, more in MOUNTS.items()
     ]
-    playbook.run()
+    playbook.run(nokv_python="/usr/bin/python3")  # 3.11, which the upgrade replaces
     assert all("0.5.0" in one["build"] for one in checks.status(network))
     services.start_prometheus(network, [f"{node.address}:7301" for node in network.nodes])
     start_jobs(compute, MOUNTS)

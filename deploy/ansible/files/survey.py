@@ -1,13 +1,14 @@
 """Print what a machine has of NoKV as JSON, without secrets: survey.py NAME CA_FILE [DATA_DIR]."""
 
 import json
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 if not (find_spec("tomllib") and find_spec("ensurepip")):
-    sys.exit("NoKV needs Python 3.11 or newer with venv: install it, and name it in nokv_python")
+    sys.exit("NoKV needs Python 3.14 or newer with venv: install it, and name it in nokv_python")
 
 import tomllib
 
@@ -20,7 +21,8 @@ name, ca, *data_dir = sys.argv[1:]
 identity = json.loads(_read(f"{data_dir[0]}/node.json") or "{}") if data_dir else {}
 settings = _read("/etc/nokv/node.toml")
 manual = {} if settings.startswith("# Ansible") else tomllib.loads(settings)
-installed = Path("/opt/nokv/lib").glob("*/site-packages/nokv-*.dist-info")
+python = re.search(r"(?m)^version = (\d+\.\d+)|\Z", _read("/opt/nokv/pyvenv.cfg"))[1] or "*"
+installed = Path("/opt/nokv/lib").glob(f"python{python}/site-packages/nokv-*.dist-info")
 fstab = [line.partition("#")[0].split() for line in _read("/etc/fstab").splitlines()]
 service = subprocess.run(["systemctl", "is-active", "--quiet", "nokv"], check=False)
 found = {

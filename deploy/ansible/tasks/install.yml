@@ -43,9 +43,17 @@
     rm /opt/nokv-dependencies.tar
     export PIP_NO_INDEX=1 PIP_FIND_LINKS=wheels
     {% endif %}
+    package="./$wheel[{{ 'server,mount' if _is_node else 'mount' }}]"
+    is_recent() { "$@" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; }
+    if [ -e /opt/nokv/bin/pip ] && ! is_recent /opt/nokv/bin/python && is_recent {{ _python }}; then
+      # The installation must not fail after the switch. Running programs keep the old packages.
+      {{ _python }} -m venv trial
+      trial/bin/pip install --quiet "$package"
+      rm /opt/nokv/bin/python* /opt/nokv/bin/pip*
+    fi
     [ -e /opt/nokv/bin/pip ] || {{ _python }} -m venv /opt/nokv
     rm -f /opt/nokv/wheel.sha256
-    /opt/nokv/bin/pip install --quiet "./$wheel[{{ 'server,mount' if _is_node else 'mount' }}]"
+    /opt/nokv/bin/pip install --quiet "$package"
     {% if _here.version == (_wheel | basename).split('-')[1] %}
     /opt/nokv/bin/pip install --quiet --force-reinstall --no-deps "./$wheel"
     {% endif %}
