@@ -21,7 +21,7 @@ from playwright.sync_api import sync_playwright
 
 from nokv.testing.programs import FOLDER
 
-AXE = "4.14.1"
+AXE = "4.14.2"
 AXE_SHA512 = (
     "FHfa+lmNjQZfJz1q8wKqIDwC6DExcHt/pkjNQb09a3NPjCKg2rhu5qb2S4r76ASyFNNtuFooJpZe37OgudVGtQ=="
 )

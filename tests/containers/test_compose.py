@@ -66,7 +66,7 @@ def _folder(docker: Engine, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the published files, after they have built the image."""
     folder = tmp_path_factory.mktemp("published")
     shutil.copytree(ROOT / "deploy", folder / "deploy")
-    pip = f"{sys.executable} -m pip --python {program('python-3.15')} wheel --quiet -w {folder}/deploy"
+    pip = f"{program('python-3.15')} -m pip wheel --quiet --wheel-dir {folder / 'deploy'}"
     sh(f"{pip} '.[server,mount,campaign,console,csi]'", cwd=ROOT)
     compose(docker, folder, "build --build-arg PIP_NO_INDEX=1")
     return folder

@@ -60,7 +60,11 @@ def image() -> Path:
 
 def add_python(root: Path, name: str) -> None:
     """Give a Debian a newer `python3` than its own."""
-    shutil.copytree(program(name).parents[1], root / "opt/python", symlinks=True)
+    folder = program(name).parents[1]  # conda writes this path into the program
+    shutil.copytree(folder, root / "opt/python", symlinks=True)
+    written = root / folder.relative_to("/")
+    written.parent.mkdir(parents=True, exist_ok=True)
+    written.symlink_to("/opt/python")
     (root / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
 
 
