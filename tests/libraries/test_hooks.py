@@ -32,13 +32,19 @@ def losses(top: str) -> list[float]:
     return [event.value for event in EventAccumulator(f"nokv://{top}").Reload().Scalars("loss")]
 
 
+def import_this_file(_: int) -> None:
+    """A worker imports a user's main program, but this file only to find this function."""
+
+
 @pytest.mark.parametrize("workers", [0, 2])
 def test_webdataset_writes_and_reads_shards(top: str, workers: int) -> None:
     with webdataset.ShardWriter(f"nokv://{top}/%d.tar", maxcount=5) as shards:
         for number in range(20):
             shards.write({"__key__": str(number), "cls": number})
     data = webdataset.WebDataset(f"nokv://{top}/{{0..3}}.tar", shardshuffle=False).decode()
-    samples = DataLoader(data, batch_size=None, num_workers=workers)
+    samples = DataLoader(
+        data, batch_size=None, num_workers=workers, worker_init_fn=import_this_file
+    )
     assert sorted(sample["cls"] for sample in samples) == list(range(20))
     with pytest.raises(FileNotFoundError):
         list(webdataset.WebDataset(f"nokv://{top}/4.tar", shardshuffle=False))

@@ -120,7 +120,7 @@ class _Describer:
         """Return a value's number. Tied weights share one."""
         key: object = len(self.values)
         if is_plain(value) and not (value.is_conj() or value.is_neg()):
-            key = value.device, value.data_ptr(), value.dtype, value.shape, value.stride()
+            key = value.device, value.data_ptr(), value.dtype, tuple(value.shape), value.stride()
         if key not in self._numbers:
             self._numbers[key] = len(self.values)
             self.values.append(value)

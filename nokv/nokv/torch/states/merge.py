@@ -97,7 +97,9 @@ class Merged:
         first, shards = next(iter(parts.values())), dict[object, Shard]()
         for rank, part in parts.items():
             for number, item in part.items:
-                place = (data := item.tensor_data) and (data.chunk.offsets, data.chunk.sizes)
+                # Not `torch.Size`, because in torch 2.9.0 equal ones can have different hashes.
+                data = item.tensor_data
+                place = data and (tuple(data.chunk.offsets), tuple(data.chunk.sizes))
                 shard = shards.setdefault(place, Shard(path, first.node, item, {}, rank))
                 shard.copies[rank] = number
             first.node.is_trained |= part.node.is_trained

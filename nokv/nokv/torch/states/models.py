@@ -88,7 +88,7 @@ class Models:
 
     def _note_layout(self, value: Any) -> None:
         if isinstance(value, DTensor):
-            self.layouts[value.shape, value.device_mesh, value.placements] = value
+            self.layouts[tuple(value.shape), value.device_mesh, value.placements] = value
         for _, one in _inside(value, None):
             self._note_layout(one)
 

@@ -59,7 +59,7 @@ def add_targets(wanted: Sequence[Wanted], models: Models) -> None:
                 target = target.to(one.own.device)
             one.targets.new.add(one.node.name)
         elif address := address_of(target):
-            key = address, target.shape, models.is_parameter(target) or id(one.targets)
+            key = address, tuple(target.shape), models.is_parameter(target) or id(one.targets)
             if users.setdefault(key, one.node).number != one.node.number:
                 target = torch.empty_like(target)
         one.targets.values[one.node.name] = target
