@@ -8,10 +8,14 @@ from tests.merging.running import EXAMPLES, SEEDS, run
 
 
 def check(seed: int, examples: int) -> None:
+    """Search until each outcome was checked. A new Hypothesis draws other examples from a seed."""
     SEEN.clear()
-    run(seed, examples)
     wanted = "exact", "resolved", "with views", "replaced", "disjoint", "base restored"
-    assert all(SEEN[outcome] for outcome in wanted), SEEN
+    for turn in range(5):
+        run(seed + 1_000_000 * turn, examples)
+        if all(SEEN[outcome] for outcome in wanted):
+            return
+    pytest.fail(f"not all outcomes were reached: {SEEN}")
 
 
 @pytest.mark.more
