@@ -136,7 +136,7 @@ test-more: venv
 
 # CI uses this seed. Raise it with each release, and fix what it finds.
 SEED ?= 5
-# The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
+# The proof starts no further test file after MINUTES, of which the caller has SPENT some seconds.
 MINUTES ?= 45
 SPENT ?= 0
 

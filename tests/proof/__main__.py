@@ -15,8 +15,8 @@ from tests.proof import steps, turns
 from tests.proof.running import Runner, Step, is_proved
 
 LOGS = Path("build/proof").absolute()
-FINISHING_MINUTES = 25
-"""After the last start, running steps get so long."""
+FINISHING_MINUTES = 40
+"""After the last start of a test file, the running and the required steps get so long."""
 FILES_AT_ONCE = 2
 SEARCHES = ("model", "simulator", "schedules")
 NAMES = (*steps.CAMPAIGNS, steps.IN_TURN, *SEARCHES, "test-libraries", "test-jobs", "reboot")
@@ -27,7 +27,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("only", nargs="*", help=f"test files, or any of: {', '.join(NAMES)}")
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument(
-        "--minutes", type=float, required=True, help="nothing new starts after them"
+        "--minutes", type=float, required=True, help="no test file starts after them"
     )
     parser.add_argument("--spent", type=float, default=0, help="seconds that count as used")
     given = parser.parse_args()
@@ -93,9 +93,9 @@ def main() -> int:
             enter, reason = steps.start_engine(stack)
             hosts = "containers" if enter else f"processes, without Docker: {reason}"
             campaigns = [steps.campaign(name, given.seed, enter) for name in steps.CAMPAIGNS]
-            run(f"campaigns in {hosts}", campaigns)
-    run("jobs", [steps.target("test-jobs")])
-    run("model and libraries", [steps.model(given.seed), steps.libraries()], 2)
+            run(f"campaigns in {hosts}", campaigns, late=True)
+    run("jobs", [steps.target("test-jobs")], late=True)
+    run("model and libraries", [steps.model(given.seed), steps.libraries()], 2, late=True)
     first_seed = turns.first_seed(given.seed)
     searches = [steps.schedules(first_seed), steps.simulator(first_seed)]
     run(f"searches from seed {first_seed}", searches, late=True)
