@@ -22,6 +22,7 @@ import nokv
 from nokv.client import AsyncClient, ClientConfig
 from nokv.client.cluster.presigned_store import SignedStore
 from nokv.client.files.read import fetch_map
+from nokv.concurrency.tasks import shielded
 from nokv.errors import (
     BadRequest,
     Forbidden,
@@ -496,7 +497,7 @@ def test_revoking_ends_the_connection_to_the_signer(volume: Volume) -> None:
             assert isinstance(await one.signer.call(OpenStore()), StoreReply)
             async with client(volume.cluster) as operator:
                 await operator.tokens.revoke(one.home[1:])
-            await asyncio.wait_for(asyncio.shield(one.signer._lost), 10.0)
+            await asyncio.wait_for(shielded(one.signer._lost), 10.0)
             with pytest.raises(TokenRefused):
                 await one.store.open()
 

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from nokv.client.inner import Core, Session, after_recall, expect
+from nokv.concurrency.tasks import shielded
 from nokv.errors import LockHeld, SessionExpired, Stale
 from nokv.types.commands import Op
 from nokv.types.formats import CACHED_LOCKS_FORMAT, CLIENTS_FORMAT
@@ -330,7 +331,7 @@ class Locking:
         if session is not None and (asked := core.undo(session, _unlock(file.at, lock))):
             async with file.asking:
                 with suppress(*FAILURES):
-                    await asyncio.shield(asked)
+                    await shielded(asked)
         return session
 
     async def test(self, file: File, lock: Lock, *, alone: bool) -> Lock | None:

@@ -17,6 +17,7 @@ from math import inf
 from typing import Any, Final
 
 from nokv.client.inner import Core, Session
+from nokv.concurrency.tasks import shielded
 from nokv.errors import LockHeld, ResultTooLarge, Stale
 from nokv.types.formats import RECLAIM_FORMAT
 from nokv.types.locks import LockKind, ReclaimLocks
@@ -73,7 +74,7 @@ class LockReclaims:
     async def decided(self, file: File) -> None:
         """Do `wait` without a deadline."""
         while file.has_lapsed:
-            await asyncio.shield(self._start(file))
+            await shielded(self._start(file))
 
     def affects(self, file: File) -> bool:
         """Return whether a new lock of a file must wait for a reclaim."""
@@ -84,7 +85,7 @@ class LockReclaims:
         try:
             async with asyncio.timeout(self._requests.options.deadline_s):
                 while self.affects(file):
-                    await asyncio.shield(self._start(file))
+                    await shielded(self._start(file))
         except TimeoutError:
             raise OSError(errno.EIO, "the cluster did not answer in time") from None
 

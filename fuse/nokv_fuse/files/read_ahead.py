@@ -11,6 +11,7 @@ import asyncio
 from itertools import islice
 from typing import Final, Protocol
 
+from nokv.concurrency.tasks import shielded
 from nokv.errors import Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
@@ -190,7 +191,7 @@ class BodyReader[B: Body]:
         memory.use(block)
         n_bytes = 0
         try:
-            data = await asyncio.shield(block.data)
+            data = await shielded(block.data)
             n_bytes = min(end, block.end) - offset
         except Exception:
             memory.drop(block)  # the next request tries again

@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from nokv.concurrency.tasks import shielded
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.handover import sessions
 from nokv_fuse.handover.recording import Recorder
@@ -121,7 +122,7 @@ class Reloader:
                         raise _failed(output)
                     output = output[-OUTPUT_BYTES:] + more
                 storing = loop.create_task(self.mount.live.table.shared.finish())
-                await asyncio.shield(storing)  # the end of a publish would lose its changes
+                await shielded(storing)  # the end of a publish would lose its changes
         except TimeoutError:
             what = "what was written could not be stored" if storing else "the new program hung"
             message = f"{what} for {START_S:g} s"

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from nokv.concurrency.tasks import shielded
 from nokv.errors import PermissionDenied
 from nokv.types.moments import HoldMoment, ReleaseMoment
 from nokv.types.shards import shard_of
@@ -41,7 +42,7 @@ class Holds:
     async def take(self, tree: SnapshotReply, file: At | None = None) -> None:
         """Hold a tree, if the cluster allows it. A token that cannot read its root names `file`."""
         # An interrupted request must not lose the number of its hold.
-        await asyncio.shield(self._requests.core.spawn(self._take(tree, file)))
+        await shielded(self._requests.core.spawn(self._take(tree, file)))
 
     async def _take(self, tree: SnapshotReply, file: At | None) -> None:
         at, key = At(tree.view, tree.inode), tree.snapshot

@@ -16,6 +16,7 @@ from typing import Final, TypeVar, TypeVarTuple
 
 from msgspec.structs import replace
 
+from nokv.concurrency.tasks import shielded
 from nokv.mounts import PATH_XATTR
 from nokv.objects.interface import Data
 from nokv.types.values import At
@@ -260,7 +261,7 @@ class WriteBackFilesystem(Filesystem):
         if wait:
             drained = asyncio.create_task(self.journal.drain())
             drained.add_done_callback(ignore_error)  # after a signal, the next call reports it
-            await self.live.locking.interruptible(asyncio.shield(drained))
+            await self.live.locking.interruptible(shielded(drained))
         else:
             await self.journal.drain()
         await self.live.lock(handle, lock, wait=wait, uid=uid)

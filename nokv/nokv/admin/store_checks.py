@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from nokv.concurrency.tasks import shielded
 from nokv.errors import ConfigError, ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.azure.settings import read_credentials
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX
@@ -98,7 +99,7 @@ async def _each(names: Sequence[str], work: Callable[[str], Awaitable[object]]) 
 
     workers = asyncio.gather(*(worker() for _ in range(AT_ONCE)), return_exceptions=True)
     try:
-        await asyncio.shield(workers)
+        await shielded(workers)
     finally:
         left.clear()
         errors = await workers

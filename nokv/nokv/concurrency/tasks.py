@@ -14,6 +14,31 @@ def retrieve_error(task: asyncio.Future[Any]) -> None:
         task.exception()
 
 
+def shielded[T](work: Awaitable[T]) -> asyncio.Future[T]:
+    """Return a future for the result of some work, which goes on if that future is cancelled.
+
+    `asyncio.shield` would then log the work's error, although another waiter handles it.
+    """
+    inner = asyncio.ensure_future(work)
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if outer.done():
+            retrieve_error(inner)
+        elif inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(pass_on)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
+    return outer
+
+
 async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
     """Cancel tasks, wait until they have ended, and ignore their errors."""
     for task in tasks:

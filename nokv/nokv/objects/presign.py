@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit
 from botocore.auth import SIGV4_TIMESTAMP, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 
+from nokv.concurrency.tasks import shielded
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.external.import_source import SourceBucket
 from nokv.objects.interface import ObjectStore
@@ -181,7 +182,7 @@ class _Probe:
 
         async def stalled(end: asyncio.Future[bytes]) -> AsyncIterator[bytes]:
             yield data
-            yield await asyncio.shield(end)
+            yield await shielded(end)
 
         async def send() -> Answer:
             self._on_send()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from nokv.client import AsyncClient
+from nokv.concurrency.tasks import shielded
 from nokv.errors import NokvError, Overloaded, TokenRefused
 from nokv.types.reads import StatFs, StatFsReply
 from nokv.types.tokens import hash_secret
@@ -69,7 +70,7 @@ class TokenClients:
         kept = self._clients[key]
         kept.users += 1
         try:
-            yield await asyncio.shield(kept.opening)
+            yield await shielded(kept.opening)
         except NokvError as error:
             if isinstance(error, TokenRefused) or kept.opening.exception() is not None:
                 await self._close(key, kept)

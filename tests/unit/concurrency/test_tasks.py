@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from tests.unit.frame.source import ROOT, modules
 
-from nokv.concurrency.tasks import all_or_none
+from nokv.concurrency.tasks import all_or_none, shielded
 from nokv.errors import Unavailable
 
 
@@ -39,3 +39,17 @@ def test_code_in_a_callers_task_has_no_other_task_group() -> None:
     ]
     own_tasks = ("nokv.server.worker.main", "nokv.testing", "nokv_campaign")
     assert [name for name in found if not name.startswith(own_tasks)] == ["nokv.concurrency.tasks"]
+
+
+def test_a_cancelled_waiter_leaves_the_error_to_the_others(caplog) -> None:
+    async def main() -> None:
+        work = asyncio.get_running_loop().create_future()
+        impatient, patient = shielded(work), shielded(work)
+        impatient.cancel()
+        await asyncio.sleep(0)
+        work.set_exception(KeyError())
+        with pytest.raises(KeyError):
+            await patient
+
+    asyncio.run(main())
+    assert not caplog.records

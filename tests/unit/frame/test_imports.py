@@ -41,7 +41,8 @@ ARROWS: dict[str, set[str]] = {
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client", "nokv.concurrency"},
-    "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
+    "nokv.agent": VOCABULARY
+    | {"nokv", "nokv.client", "nokv.concurrency", "nokv.serving", "nokv.user_folders"},
     "nokv.console": VOCABULARY
     | {"nokv.watchers", "nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
     "nokv.gateway": VOCABULARY
@@ -82,7 +83,7 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.parent_death", "nokv.toml_file"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
-    | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
+    | {"nokv.concurrency", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
     | {"nokv_replication", "nokv.backup", "nokv.server"},
     # Node processes on one machine, for `nokv up` and for tests.
     "nokv.local": VOCABULARY

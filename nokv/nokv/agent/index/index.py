@@ -36,6 +36,7 @@ from nokv.client.inner import (
     expect,
     query_version,
 )
+from nokv.concurrency.tasks import shielded
 from nokv.errors import (
     ConfigError,
     CrossesShard,
@@ -527,7 +528,7 @@ async def in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwa
     """Run a call in a thread. If this is cancelled, wait for its end: it uses the database."""
     work = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:
-        return await asyncio.shield(work)
+        return await shielded(work)
     except asyncio.CancelledError:
         await asyncio.wait({work})
         raise

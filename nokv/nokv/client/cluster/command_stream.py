@@ -23,6 +23,7 @@ from typing import Any, Final
 from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.confine import confine
 from nokv.client.cluster.node_routing import Router, Settled, in_shard
+from nokv.concurrency.tasks import shielded
 from nokv.errors import (
     DeadlineExceeded,
     NokvError,
@@ -504,7 +505,7 @@ class CommandStream:
         for call in [call for call in self._open.values() if call.answer.done()]:
             if call.seq in self._open:
                 call.settled = call.settled or self._loop.create_future()
-                await asyncio.shield(call.settled)
+                await shielded(call.settled)
 
     async def drain(self, timeout_s: float | None) -> bool:
         """Wait until all outcomes are known. Return False if that takes longer than `timeout_s`."""

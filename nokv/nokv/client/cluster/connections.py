@@ -17,7 +17,7 @@ from typing import Final
 from nokv.client.cluster.backoff import backoff_s
 from nokv.client.cluster.credential import Credential
 from nokv.client.cluster.nodes import Node, Nodes
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import (
     ConfigError,
     Forbidden,
@@ -112,7 +112,7 @@ class Connections:
         if self.is_closed:
             message = "the client is closed"
             raise Unavailable(message)
-        return await asyncio.shield(node.opening or self._begin_opening(node))
+        return await shielded(node.opening or self._begin_opening(node))
 
     async def connect_signer(self, node: Node) -> RpcConnection:
         """Open a connection to a node's signer. The caller closes it. Raises as `get`."""

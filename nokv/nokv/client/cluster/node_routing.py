@@ -24,7 +24,7 @@ from nokv.client.cluster.connections import CONNECT_TIMEOUT_S, QUEUE_S, Connecti
 from nokv.client.cluster.credential import Credential
 from nokv.client.cluster.nodes import NODES_MAX, Node, Nodes
 from nokv.client.cluster.throttle import Throttle
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import (
     BadRequest,
     ConfigError,
@@ -473,7 +473,7 @@ class Router:
             self._finding.add_done_callback(self._found)
         try:
             async with asyncio.timeout(timeout_s):
-                await asyncio.shield(self._finding)
+                await shielded(self._finding)
         except TimeoutError:
             pass
         live = self.leader
@@ -560,7 +560,7 @@ class Router:
                 connection = await self.connection(node)
                 if node.asking is None or node.asking.done():
                     node.asking = asyncio.create_task(self._ask_for_status(node, connection))
-                return await asyncio.shield(node.asking)
+                return await shielded(node.asking)
         except NokvError, TimeoutError:
             return None
 

@@ -22,7 +22,7 @@ from nokv.client.cluster.connections import HEAD_START_STEPS
 from nokv.client.cluster.node_routing import PASSING, READ_ATTEMPT_S, Router
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.signed_batches import Batches
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import (
     Forbidden,
     NotLeader,
@@ -116,7 +116,7 @@ class SignerLink:
                 if self._opening is None or self._opening.done():
                     self._opening = asyncio.create_task(self._open())
                     self._opening.add_done_callback(retrieve_error)
-                connection = await asyncio.shield(self._opening)
+                connection = await shielded(self._opening)
             if self._watching is None:
                 self._heard_s = time.monotonic()
                 self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)

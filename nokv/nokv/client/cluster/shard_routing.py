@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from nokv.client.cluster.confine import addresses, confined, readdress
 from nokv.client.cluster.continuous_backup import back_up_copy
 from nokv.client.cluster.options import Options
+from nokv.concurrency.tasks import shielded
 from nokv.errors import (
     CrossesShard,
     NokvError,
@@ -167,7 +168,7 @@ class Shards:
         if opening is None:
             opening = self._opening[number] = self._cores[0].spawn(self._open(number))
             opening.add_done_callback(lambda _: self._opening.pop(number))
-        await asyncio.shield(opening)
+        await shielded(opening)
         return self._cores[number]
 
     async def _open(self, number: int) -> None:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from itertools import accumulate, islice
 from typing import Final
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import NokvError
 from nokv.types.limits import SIGNED_READS_MAX, TICKETS_MAX
 from nokv.wire.codec import expect
@@ -51,7 +51,7 @@ class Batches:
         if (batch := self._asked.get(read)) is None:
             return None
         try:
-            answered_s, addresses = await asyncio.shield(batch)
+            answered_s, addresses = await shielded(batch)
         except NokvError:
             if self._asked.pop(read, None):  # its retry joins a new batch
                 self._waiting[read] = None

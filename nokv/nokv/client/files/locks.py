@@ -20,6 +20,7 @@ from nokv.client.cluster.lock_waits import after_recall
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.paths import decode_name, join
+from nokv.concurrency.tasks import shielded
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -261,7 +262,7 @@ class AsyncLock:
             return
         with contextlib.suppress(TimeoutError, DeadlineExceeded):
             async with asyncio.timeout(self._options.deadline_s):
-                await asyncio.shield(asked)
+                await shielded(asked)
 
     async def __aenter__(self) -> Self:
         """Acquire it."""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Protocol
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
+from nokv.concurrency.tasks import shielded
 from nokv.errors import NokvError, ObjectStoreUnavailable, UploadFailed
 from nokv.objects.transfer.upload import Progress, UploadAttempt, UploadedBody
 from nokv.objects.transfer.upload_sources import Buffers, SmallFiles, SourceLike
@@ -171,7 +172,7 @@ class BodyUpload:
         """
         ending = self.give_up()
         if ending is not None:
-            await asyncio.shield(ending)
+            await shielded(ending)
 
     def give_up(self) -> asyncio.Future[tuple[str, ...]] | None:
         """End the upload. Delete its objects, unless a publish was ever sent.

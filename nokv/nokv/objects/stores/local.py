@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.concurrency.threads import Threads
 from nokv.errors import (
     ObjectCorrupt,
@@ -110,7 +110,7 @@ class LocalStore:
         done = self._threads.submit(self._put, name, data, rename, move)
         waiter = asyncio.wrap_future(done)
         try:
-            await asyncio.shield(waiter)
+            await shielded(waiter)
         except asyncio.CancelledError:
             # A thread cannot be stopped. The lock decides whether the object appears. If the
             # thread has it, wait for the remaining calls: the caller may delete the object next.

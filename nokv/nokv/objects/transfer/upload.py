@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
-from nokv.concurrency.tasks import all_or_none
+from nokv.concurrency.tasks import all_or_none, shielded
 from nokv.concurrency.threads import Threads
 from nokv.errors import FileTooLarge, ObjectStoreError, UploadFailed
 from nokv.objects.cache.disk import DiskCache
@@ -220,7 +220,7 @@ class UploadAttempt:
                 finally:
                     await opened.close()
         except BaseException as error:
-            await asyncio.shield(self.give_up())
+            await shielded(self.give_up())
             if isinstance(error, ObjectStoreError):
                 raise UploadFailed(f"upload failed: {error.message}", hint=error.hint) from error
             raise
@@ -411,7 +411,7 @@ class _Body:
         return data
 
     async def _wait(self, put: asyncio.Task[None], n_bytes: int) -> None:
-        await asyncio.shield(put)
+        await shielded(put)
         self._report(n_bytes)
 
     def _next_bytes(self) -> int:
@@ -431,7 +431,7 @@ class _Body:
         runs = _data_runs(data) if self._source.sparse else [(0, len(data))]
         stored = data if runs == [(0, len(data))] else b"".join(data[a:b] for a, b in runs)
         if not stored:
-            await asyncio.shield(self._digest(data, stored))
+            await shielded(self._digest(data, stored))
             self._uploader.budget.release(n_bytes)
             self._offset += len(data)
             self._report(len(data))
@@ -450,7 +450,7 @@ class _Body:
                 self._uploader.slots.release()
             self._uploader.budget.release(n_bytes)
             raise
-        sums = await asyncio.shield(digest)
+        sums = await shielded(digest)
         parts, extents = self._chunks.setdefault(chunk, ([], []))
         start = 0
         for first, end in runs:

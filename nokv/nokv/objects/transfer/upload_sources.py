@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import BinaryIO, NamedTuple, Protocol, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
+from nokv.concurrency.tasks import shielded
 from nokv.concurrency.threads import Threads
 from nokv.errors import InvalidArgument, SourceChanged
 from nokv.objects.interface import Data
@@ -424,7 +425,7 @@ async def in_thread[T](threads: Executor | None, call: Callable[[], T]) -> T:
     """Run a call in a thread. If the caller is cancelled, still wait for the call to end."""
     done = asyncio.get_running_loop().run_in_executor(threads, call)
     try:
-        return await asyncio.shield(done)
+        return await shielded(done)
     except asyncio.CancelledError:
         # The thread may still use a descriptor, so wait before anyone closes it.
         while not done.done():

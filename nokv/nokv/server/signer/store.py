@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import (
     ObjectCorrupt,
     ObjectMissing,
@@ -88,7 +88,7 @@ class SignerStore:
             self._opening.add_done_callback(retrieve_error)
         if self._verdict is None:
             assert self._opening is not None
-            await asyncio.shield(self._opening)
+            await shielded(self._opening)
         if self.puts is not None and isinstance(self._store, S3Store):
             await self._store.update_kms_key()
         if self.gets is not None:
@@ -190,7 +190,7 @@ class SignerStore:
         else:
             self._storing[name] = asyncio.create_task(self._create(name, data))
             self._storing[name].add_done_callback(retrieve_error)
-        await asyncio.shield(self._storing[name])
+        await shielded(self._storing[name])
 
     async def _create(self, name: str, data: bytes) -> None:
         try:

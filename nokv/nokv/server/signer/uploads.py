@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.concurrency.tasks import retrieve_error
+from nokv.concurrency.tasks import retrieve_error, shielded
 from nokv.errors import NokvError, QuotaExceeded, SessionExpired, UnknownSession, UploadRefused
 from nokv.objects.layout import ObjectName
 from nokv.types.limits import SUM_BYTES, TOKENS_MAX, UINT63_MAX
@@ -133,7 +133,7 @@ class Uploads:
             account.asked[key] = set(), task
         waiting, task = account.asked[key]
         waiting.add(upload)
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def _settle(self, account: _Account, key: _Key) -> SessionReply | None:
         waiting, _ = account.asked.pop(key)

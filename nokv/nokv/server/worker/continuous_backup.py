@@ -29,7 +29,7 @@ from nokv.backup.continuous.layout import (
 )
 from nokv.backup.continuous.marks import Mark, copies_of
 from nokv.backup.format import PART_BYTES
-from nokv.concurrency.tasks import twice_if_late
+from nokv.concurrency.tasks import shielded, twice_if_late
 from nokv.errors import ForeignVolume, NokvError, NotPermitted, NotReady, ObjectStoreError
 from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectStore
 from nokv.server.config import WorkerConfig
@@ -423,7 +423,7 @@ class Shipper:
 
     async def _end_image(self) -> None:
         assert self._imaging is not None
-        image = await asyncio.shield(self._imaging)
+        image = await shielded(self._imaging)
         self._imaging = None
         if image is None:
             raise ObjectStoreError(self._image_problem)

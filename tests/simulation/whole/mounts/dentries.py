@@ -19,6 +19,7 @@ from tests.simulation.whole.mounts import connection as fuse
 from tests.simulation.whole.mounts.inodes import Inode, Key, Name
 from tests.simulation.whole.mounts.rare_events import Event, reach
 
+from nokv.concurrency.tasks import shielded
 from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.protocol import GETATTR_HANDLE, Opcode
 from nokv_fuse.metadata.nodes import Node
@@ -289,7 +290,7 @@ class Dentries:
                 await asyncio.sleep(self.connection.delay_s())
                 await work(*arguments)
 
-        return asyncio.shield(self._loop.create_task(send()))
+        return shielded(self._loop.create_task(send()))
 
     def _forget_attributes(self, node: int) -> None:
         if (inode := self.inodes.get(node)) is not None:
@@ -328,7 +329,7 @@ class Dentries:
             with suppress(OSError):
                 await self.call(thread, lambda: self.walk(thread, "/" + b"/".join(path).decode()))
 
-        await asyncio.shield(self._loop.create_task(test()))
+        await shielded(self._loop.create_task(test()))
 
 
 class _Repeat(Exception):

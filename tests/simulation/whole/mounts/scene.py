@@ -51,6 +51,7 @@ from nokv.backup.continuous.catalog import LATEST, choose
 from nokv.client.cluster.continuous_backup import flush
 from nokv.client.fs import AsyncClient
 from nokv.client.versions.moments import set_history
+from nokv.concurrency.tasks import shielded
 from nokv.objects.layout import BLOCKS_PREFIX, parse_name
 from nokv.server.net import crowd
 from nokv.server.shard.machine import MachinePort
@@ -371,7 +372,7 @@ class Scene:
         self._stop.set()
         self._cluster.store.refused_deletions = 0.0
         while self._working:
-            await asyncio.shield(self._working.pop())
+            await shielded(self._working.pop())
 
     async def _try_everything(self) -> None:
         """When exactly the living clients have sessions, let each one make all kinds of calls."""
