@@ -80,7 +80,7 @@ def test_the_weights_equal_those_from_the_local_disk(fs, nokv_cluster, tmp_path,
             monkeypatch.setenv(name, value)
         on_ranks(2, partial(job, end=2))
         fs.write_bytes("/datasets/pixels/train/00-new.raw", bytes(300_000))
-        damaged = max(caches, key=lambda one: len(one.entries()))
+        damaged = max(caches, key=lambda one: len(samples_in(one)))
         samples = samples_in(damaged)
         for entry in damaged.entries():
             entry.write_bytes(entry.read_bytes()[:1000].ljust(entry.stat().st_size))
