@@ -387,7 +387,9 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Report wrong usage and exit. For an unknown command, name the nearest one, not all."""
-        choice = re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message)
+        choice = re.search(
+            r"invalid choice: '(.*?)'(?:, maybe you meant '.*'\?)? \(choose from (.*)\)", message
+        )
         joined = re.search(r"ignored explicit argument '(.+)'", message)
         if choice is not None:
             from difflib import get_close_matches
