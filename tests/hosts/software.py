@@ -60,12 +60,11 @@ def image() -> Path:
 
 def add_python(root: Path, name: str) -> None:
     """Give a Debian a newer `python3` than its own."""
-    folder = program(name).parents[1]  # conda writes this path into the program
-    shutil.copytree(folder, root / "opt/python", symlinks=True)
-    written = root / folder.relative_to("/")
-    written.parent.mkdir(parents=True, exist_ok=True)
-    written.symlink_to("/opt/python")
-    (root / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
+    shutil.copytree(program(name).parents[1], root / "opt/python", symlinks=True)
+    # Through a link, its virtual environments would look for the library in the original folder.
+    script = root / "usr/local/bin/python3"
+    script.write_text('#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n')
+    script.chmod(0o755)
 
 
 def dependencies() -> Path:
