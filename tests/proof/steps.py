@@ -126,7 +126,9 @@ def libraries() -> Step:
 
 
 def reboot() -> Step:
-    return replace(target("test-hosts", "-k", "test_reboot.py"), name="reboot")
+    """Return a step that gets more time, because it first builds the machines' image."""
+    step = target("test-hosts", "-k", "test_reboot.py")
+    return replace(step, name="reboot", limit_s=LIMIT_S + 5 * 60)
 
 
 def long_tests(file: str, *, is_required: bool = False) -> Step:
