@@ -37,6 +37,10 @@ FOUND = {
     "a write is lost with the lock of another program": Case(
         (("A", "open f; lock"), ("A", "open f; write aa; write bb; close")), faults=("end",)
     ),
+    "a file is emptied again while the first answer is lost": Case(
+        (*[("A", "open f truncate; close")] * 2, ("B", "open f; append aa; close")),
+        faults=("lose",),
+    ),
     "a changed file is removed before its lock": Case(
         (("A", "open f; lock; read"), ("B", "open f truncate; sync; close; unlink f"))
     ),
