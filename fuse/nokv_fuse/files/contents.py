@@ -79,6 +79,8 @@ class Unpublished:
         """The smallest size that the file had since. Older bytes from there on are gone."""
         self.end = 0
         """The size is at least this."""
+        self.asked_end = 0
+        """The part of `end` that programs have asked for. A mapping never extends a file."""
         self.attributes: dict[str, int] = {}
         """Fields of `Attr`."""
         self.mapped: dict[int, MappedPage] = {}
@@ -234,12 +236,14 @@ class Contents:
         ends = self.dirty.page_ends if self.dirty is not None else ()
         return any(offset < end < offset + length for end in ends)
 
-    def write(self, offset: int, data: Data, now_ns: int) -> None:
-        """Write bytes at a position."""
+    def write(self, offset: int, data: Data, now_ns: int, *, mapped: bool = False) -> None:
+        """Write bytes at a position. `mapped`: they are pages of a mapping."""
         dirty = self.change(now_ns)
         dirty.append = False
         dirty.ranges.write(offset, data)
         dirty.end = max(dirty.end, offset + len(data))
+        if not mapped:
+            dirty.asked_end = max(dirty.asked_end, offset + len(data))
         dirty.attributes["mtime_ns"] = now_ns
 
     def append(self, data: Data, now_ns: int) -> None:
@@ -268,7 +272,7 @@ class Contents:
         if size < size_after(self.changes[:-1], self.attr.size):
             dirty.cut = size if dirty.cut is None else min(dirty.cut, size)
         dirty.ranges.cut(size)
-        dirty.end = size
+        dirty.end = dirty.asked_end = size
         dirty.attributes["mtime_ns"] = now_ns
 
     def clear_set_id(self, now_ns: int) -> None:
@@ -397,7 +401,7 @@ class Contents:
         self.fresh = False
         if lost is not None and later is not None and lost.end > size and not later.append:
             later.ranges.cut(size)
-            later.end = min(later.end, size)
+            later.end, later.asked_end = min(later.end, size), min(later.asked_end, size)
 
     def drop(self) -> None:
         """Drop the changes that no publish has begun to send."""

@@ -81,13 +81,16 @@ class PageMerge:
         """Merge all pages with the stored file. Call `on_change` with each chunk that changes.
 
         Raises:
-            OSError: EIO: another machine has changed a page whose base is unknown.
+            OSError: EIO: another machine has changed a page whose base is unknown, or cut it off.
         """
         by_window = groupby(self._parts(), lambda part: part.page // WINDOW_PAGES)
         windows = [list(parts) for _, parts in by_window]
         stored = await open_body(self._core, self._options, self._at)
         stored.outlives_session = True
         try:
+            if self._changes.end > max(stored.size, self._changes.asked_end):
+                message = "another machine has truncated the file before a page of the mapping"
+                raise OSError(errno.EIO, message)
             await in_parallel(windows, partial(self._merge, stored, on_change), WINDOWS_AT_ONCE)
             self.generation, self.is_due = stored.attr.generation, False
         except BodyGone:  # it has changed again, so the next command fails and merges again

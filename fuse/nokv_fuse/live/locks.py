@@ -45,6 +45,7 @@ class FileLocks(Context):
             message = "the file was replaced while it was open"
             raise Stale(message)
         file.was_locked, is_guarded = True, file.locks.guarded
+        file.is_lock_settled = False
         if lock.kind == LockKind.RECORD:
             opened.lock_owners.add(lock.owner)
         async with file.closing:
@@ -53,6 +54,7 @@ class FileLocks(Context):
         if not is_guarded and opened in file.handles:
             await self._revalidate(file)
             await file.confirm_lock(opened)
+            file.is_lock_settled = True
 
     async def _revalidate(self, file: File) -> None:
         """Make the kernel drop what other machines have changed: pages, attributes and names.

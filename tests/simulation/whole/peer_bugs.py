@@ -85,7 +85,7 @@ BUGS: dict[str, Edit] = {
     # Syncs
     "a close does not wait for a publish that has begun": Edit(
         "https://github.com/awslabs/mountpoint-s3/pull/526",
-        File.is_idle,
+        File._is_unchanged,
         " or self._publishing.locked()",
         "",
     ),

@@ -254,6 +254,22 @@ def test_a_truncation_does_not_wait_for_dirty_pages() -> None:
     assert run(test)[:2] == b"ab"
 
 
+@pytest.mark.allow_logs("changes of .* were lost")
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_a_page_does_not_undo_the_truncation_of_another_machine(*, is_noticed: bool) -> None:
+    async def test(_, one: Machine, other: Machine) -> None:
+        await one.store(2 * PAGE_BYTES, b"a")
+        await one.write_back(2, waits=True)
+        await other.fs.setattr(ROOT, other.node, Changes(size=10), other.handle)
+        if is_noticed:
+            await one.fs.table.files[one.node].fetch_attributes()
+        with pytest.raises(OSError, match="truncated") as raised:
+            await one.msync()
+        assert raised.value.errno == errno.EIO
+
+    assert run(test) == bytes(10)
+
+
 def test_a_last_page_that_another_machine_extends_gets_a_new_base() -> None:
     async def test(_, one: Machine, other: Machine) -> None:
         await one.store(0, b"a")

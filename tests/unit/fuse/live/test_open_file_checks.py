@@ -9,6 +9,7 @@ import pytest
 from tests.unit.client.loopback import cluster
 from tests.unit.fuse.calls import ROOT, close, write
 
+from nokv.errors import LockHeld
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import GENERATIONS_MAX
 from nokv.types.locks import LockKind
@@ -79,16 +80,47 @@ def test_a_reader_gets_a_change_in_place(state_format: int) -> None:
     run(test, state_format)
 
 
-@pytest.mark.parametrize("is_locked", [False, True])
-def test_a_replaced_file_remains_and_is_fetched_once(*, is_locked: bool) -> None:
+@pytest.mark.parametrize(("kind", "reads"), [(None, 0), (LockKind.FLOCK, 0), (LockKind.RECORD, 2)])
+def test_a_replaced_file_remains_and_is_fetched_once(kind: LockKind | None, reads: int) -> None:
     async def test(s: Scene) -> None:
         handle = await s.add("f")
-        if is_locked:
-            await s.here.lock(handle, Lock(LockKind.FLOCK, 1, write=False), wait=False)
+        if kind is not None:
+            await s.here.lock(handle, Lock(kind, 1, write=False), wait=False)
         await s.sdk.write_bytes("/f", b"new")
         await s.rounds(2)
-        assert len(await s.rounds(2)) == 2 * is_locked
+        assert len(await s.rounds(2)) == reads
         assert await s.here.read(handle, 0, 9) == b"old"
+
+    run(test)
+
+
+def test_a_reader_with_a_shared_flock_keeps_its_contents_and_its_lock() -> None:
+    async def test(s: Scene) -> None:
+        shared, exclusive = (Lock(LockKind.FLOCK, 1, write=write) for write in (False, True))
+        reader = await s.add("f")
+        await s.here.lock(reader, shared, wait=False)
+        await s.sdk.write_bytes("/f", b"new")
+        assert await s.here.read(await s.open("f"), 0, 9) == b"new"
+        assert await s.here.read(reader, 0, 9) == b"old"
+        writer = await s.open("f", s.there, os.O_RDWR)
+        with pytest.raises(LockHeld):
+            await s.there.lock(writer, exclusive, wait=False)
+        await s.here.release(reader, shared.owner)
+        await s.there.lock(writer, exclusive, wait=False)
+
+    run(test)
+
+
+def test_a_new_shared_flock_shows_the_replacement() -> None:
+    async def test(s: Scene) -> None:
+        handle, shared = await s.add("f"), Lock(LockKind.FLOCK, 1, write=False)
+        for contents in b"one", b"two":
+            await s.here.lock(handle, shared, wait=False)
+            await s.here.unlock(handle, shared)
+            await s.sdk.write_bytes("/f", contents)
+            await s.rounds(2)
+            await s.here.lock(handle, shared, wait=False)
+            assert await s.here.read(handle, 0, 9) == contents
 
     run(test)
 
@@ -132,10 +164,11 @@ def test_a_quiet_file_is_checked_rarely(monkeypatch) -> None:
 
 @pytest.mark.allow_logs("session .* has ended")
 @pytest.mark.parametrize("later", ["change", "lapse"])
-def test_a_replaced_file_remains_under_a_read_lock_whatever_follows(later: str) -> None:
+@pytest.mark.parametrize("kind", LockKind)
+def test_a_replaced_file_remains_under_a_read_lock_whatever_follows(later: str, kind) -> None:
     async def test(s: Scene) -> None:
         handle = await s.add("f")
-        await s.here.lock(handle, Lock(LockKind.FLOCK, 1, write=False), wait=False)
+        await s.here.lock(handle, Lock(kind, 1, write=False), wait=False)
         await s.sdk.write_bytes("/f", b"whole")
         await s.rounds(2)
         if later == "change":
