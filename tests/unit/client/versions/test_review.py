@@ -157,3 +157,20 @@ def test_only_the_rules_of_the_target_ignore_and_never_a_tracked_file(tmp_path, 
     assert others <= set(first)
     assert (first[0], first[-1]) == ("ours.log", ".cache/x")
     assert list(found.git) == [".git"] * (kind != "above")
+
+
+def test_a_link_that_has_become_a_directory_is_not_followed():
+    async def main():
+        async with client(count=1) as (_, fs):
+            await fs.publish("/outer", {"kept": b""})
+            await fs.workspaces.create("/d")
+            await fs.mkdir("/d/.git")
+            await fs.symlink("/outer", "/d/data")
+            await fs.snapshots.create("/d", name="old")
+            await fs.unlink("/d/data")
+            await fs.publish("/d/data", {"f": b"1", "sub/g": b"2"})
+            changes = [one async for one in fs.diff("old", "/d")]
+            ordered = await in_review_order(fs, changes, "old", "/d")
+            assert {one.path for one in ordered.sources} >= {"data/f", "data/sub/g"}
+
+    asyncio.run(main())

@@ -112,7 +112,7 @@ class WorkingTree:
                 return outer
             if self._is_below(directory) and self._ignores(outer, directory, is_directory=True):
                 return outer._replace(ignored=directory)
-            if not (self._has_directory(directory) and self._git(self._target, directory)):
+            if not self._git(self._target, directory):
                 return outer
         git = self._git(self._target, directory)
 
@@ -121,7 +121,7 @@ class WorkingTree:
             if name.startswith(".git/"):
                 return self._contents(git + name.removeprefix(".git"), limit) if git else b""
             whole = f"{directory}/{name}"
-            is_there = self._has_directory(whole.rpartition("/")[0])
+            is_there = self._has_directory(self._target, whole.rpartition("/")[0])
             return self._contents(whole, limit) if is_there else b""
 
         try:
@@ -170,11 +170,12 @@ class WorkingTree:
             raise _unknown(found)
         return found
 
-    def _find_directory(self, path: str) -> bool:
+    def _find_directory(self, tree: Tree, path: str) -> bool:
+        """Return whether a path leads to a directory without a link, because git follows none."""
         if not self._is_below(path):
             return True
-        return self._has_directory(path.rpartition("/")[0]) and is_directory(
-            self._fact((path, "entry"), partial(self._find, self._target, path))
+        return self._has_directory(tree, path.rpartition("/")[0]) and is_directory(
+            self._fact((tree, path, "entry"), partial(self._find, tree, path))
         )
 
     def _contents(self, path: str, limit: int) -> bytes:
@@ -182,6 +183,8 @@ class WorkingTree:
 
     def _git(self, tree: Tree, directory: str) -> str | None:
         """Return the git directory of a working tree, or nothing; None if it is out of reach."""
+        if not self._has_directory(tree, directory):
+            return ""
         return self._fact((tree, directory, "git"), partial(self._find_git, tree, directory))
 
     async def _find_git(self, tree: Tree, directory: str) -> str | None:
