@@ -95,8 +95,9 @@ async def test_a_copy_that_is_changing_is_not_rewound(monkeypatch) -> None:
     monkeypatch.setattr(rewind, "QUIET_S", 3600)
     async with in_copy() as (_, fs, run):
         await turn(fs, run, 1)
-        await fs.unlink(f"{run.copy}/f")
-        with pytest.raises(PredicateFailed):
+        await fs.rename(f"{run.copy}/f", f"{run.copy}/index.lock")
+        await fs.unlink(f"{run.copy}/index.lock")
+        with pytest.raises(PredicateFailed, match=r"index\.lock"):
             await fs.runs.rewind("fix", 1)
         async with fs.runs.working("fix"):
             with pytest.raises(PredicateFailed):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from nokv.client.cluster.calls import ask, change
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.paths import at
+from nokv.client.paths import at, decode_name
 from nokv.client.versions.recent_events import SEARCH_S, events_since
 from nokv.client.versions.rewinding.records import Cause, State
 from nokv.client.versions.rewinding.states import QUIET_S, CopyStates
@@ -57,9 +57,10 @@ class Rewind:
         is_settled = present.number == newest.number and (
             newest.cause == Cause.REWOUND or not is_running
         )
-        if not (is_settled or was_closed) and await self._has_just_changed(newest):
-            message = f"copy {self._name} has changed within the last {QUIET_S:g} seconds"
-            raise PredicateFailed(message, hint="wait until its command pauses, or stop it")
+        if not (is_settled or was_closed) and (changed := await self._just_changed(newest)):
+            message = f"{{}} in copy {self._name} has changed within the last {QUIET_S:g} seconds"
+            hint = "wait until the program that changes it pauses, or stop that"
+            raise PredicateFailed(message, changed, hint=hint)
         try:
             restored = await restore(self._states.copy, wanted.snapshot.name)
         except NokvError as error:
@@ -79,7 +80,8 @@ class Rewind:
         await change(self._core, self._options, opening)
         return True
 
-    async def _has_just_changed(self, newest: State) -> bool:
+    async def _just_changed(self, newest: State) -> str:
+        """Return a name that has changed within QUIET_S, or nothing."""
         since_ns, row = time.time_ns() - round(QUIET_S * 1e9), newest.snapshot
         oldest = row.version if row.created_wall_ns < since_ns else 0
         events = events_since(self._core, self._options, self._states.copy, since_ns, oldest)
@@ -87,5 +89,5 @@ class Rewind:
             async with asyncio.timeout(SEARCH_S):
                 async for event, _ in events:
                     if event.kind != EventKind.SNAPSHOT:
-                        return True
-        return False
+                        return decode_name(event.name) or "a file"
+        return ""
