@@ -91,7 +91,7 @@ from nokv.client.versions.clones_workspaces import (
     replace_contents,
 )
 from nokv.client.versions.diff import Comparison, Difference
-from nokv.client.versions.file_history import Generation, history
+from nokv.client.versions.file_history import Generation, history, refuse_given_up
 from nokv.client.versions.history_view import past_of
 from nokv.client.versions.links import need_same_way
 from nokv.client.versions.log_lineage import Lineage, Log, Logs
@@ -1531,7 +1531,7 @@ class AsyncClient(ReadHandle):
 
         Raises:
             NotFound: `history` does not list the generation.
-            NotSupported: only an open file retains it.
+            NotSupported: only an open file retains it, or the history has given it up.
             GenerationMismatch: the file changed meanwhile; nothing was restored.
             CopyTooLarge: the file is too large for one command; use `copy`.
             ObjectMissing: that generation was imported, and cannot be read any more.
@@ -1540,6 +1540,7 @@ class AsyncClient(ReadHandle):
         live = next((one for one in shown if one.live), None)
         wanted = next((one for one in shown if one.generation == generation), None)
         if live is None or wanted is None:
+            await refuse_given_up(self._core, self._options, path, generation)
             message = f"generation {generation} is not in the history of {shown_path(path)}"
             hint = "see nokv history PATH; if nokv cite has kept it: nokv cat CITATION > FILE"
             raise NotFound(message, hint=hint)

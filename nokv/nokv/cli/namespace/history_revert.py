@@ -38,6 +38,7 @@ def add_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.restoring.newer_work import with_journals
     from nokv.client.versions.timeline import replaced_by_link
 
     async def may_follow(link: str, _: bool) -> bool:  # noqa: FBT001 - a MayFollow
@@ -67,7 +68,8 @@ async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
     if times and not options.json:
         before = (await fs.timeline(options.path)).suggested
         at = before.at if before else times[0]
-        command = output.command(options, "rollback", "--copy", options.path, at)
+        paths = await with_journals(fs.at(at), options.path)
+        command = output.command(options, "rollback", "--copy", *paths, at)
         hint = ""
         if at != times[0]:
             hint = f"that is from before it shrank; for its last earlier contents, use {times[0]}"

@@ -138,8 +138,10 @@ def _print_summary(
     if options.dry_run:
         verb = "would be"
     state = "restored"
-    if is_partial:
-        state = "partly restored" if any(done) else "not restored"
+    if is_partial and any(done):
+        state = "partly restored"
+    elif is_partial:
+        verb = "would not be" if options.dry_run else f"{verb} not"
     source = output.moment(wall_ns) if at.startswith("@") else f"snapshot {at}"
     counts = ", ".join(f"{n:,} {kind}" for kind, n in done._asdict().items() if n)
     print(f"{subject} {verb} {state} from {source}: {counts or 'nothing was changed'}")

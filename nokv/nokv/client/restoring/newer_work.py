@@ -7,12 +7,14 @@ back, and an old journal overwrites newer rows.
 from __future__ import annotations
 
 import stat
+from contextlib import suppress
 from typing import Final
 
 from nokv.client.entries import file_type
 from nokv.client.paths import basename
 from nokv.client.reads import ReadHandle
 from nokv.client.trees.walk import look_up
+from nokv.errors import NameTooLong
 from nokv.types.values import Attr
 
 JOURNALS: Final = "-wal", "-wal2", "-shm", "-journal", ".wal", ".journal"
@@ -39,6 +41,16 @@ def is_repository(path: str, names: set[str]) -> bool:
 def is_lock(path: str) -> bool:
     """Return whether a name in a repository is a lock, which would block git for ever."""
     return path.endswith(".lock")
+
+
+async def with_journals(past: ReadHandle, path: str) -> list[str]:
+    """Return a file, and the journals that it had. They may hold a database's newest rows."""
+    found = [path]
+    for suffix in JOURNALS:
+        with suppress(NameTooLong, PermissionError):
+            if await look_up(past, path + suffix, follow=False):
+                found.append(path + suffix)
+    return found
 
 
 async def is_stale_journal(past: ReadHandle, source: str, live: ReadHandle, target: str) -> bool:

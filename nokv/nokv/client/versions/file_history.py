@@ -14,7 +14,7 @@ from nokv.client.cluster.calls import ask, snapshot_address
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
-from nokv.client.paths import AnyPath, at, components
+from nokv.client.paths import AnyPath, at, components, shown_path
 from nokv.client.versions.clones_workspaces import followed
 from nokv.client.versions.moments import list_moments
 from nokv.client.versions.snapshots import snapshot_pages
@@ -147,25 +147,46 @@ def _showing(attr: Attr, version: int, holder: Holder) -> Showing:
     )  # fmt: skip
 
 
+async def _moments_of(core: Core, options: Options, path: AnyPath) -> list[tuple[str, int, Attr]]:
+    """Return the time, version and attributes of each state with a file there, the newest first."""
+    above, last = await followed(core, options, path)  # a link's name may have been another file
+    rows = (await list_moments(core, options, At(path=(*above, last)))).rows
+    return [
+        (label, one.version, one.attr)
+        for label, one in zip(labels(rows)[::-1], rows[::-1], strict=True)
+        if one.attr and file_type(one.attr) == FileType.REGULAR
+    ]
+
+
+async def _need_contents(core: Core, options: Options, attr: Attr, version: int) -> None:
+    request = BodyMap(At(attr.view, attr.inode), 0, 0, version)
+    await ask(core, options._replace(at_version=version), request, object)
+
+
+async def refuse_given_up(core: Core, options: Options, path: AnyPath, generation: int) -> None:
+    """Raise NotSupported if the history lists a generation, but has given up its contents."""
+    for _, version, attr in await _moments_of(core, options, path):
+        if attr.generation == generation:
+            try:
+                with suppress(*_NOT_SHOWN):
+                    await _need_contents(core, options, attr, version)
+            except NotSupported as error:
+                message = f"the history has given up generation {generation} of {shown_path(path)}"
+                raise error.reworded(f"{message}, to stay within its budget") from None
+
+
 async def _in_history(
     core: Core, options: Options, path: AnyPath, known: list[Showing]
 ) -> list[Showing]:
     """Return the earlier generations that the history shows at a path, each at its last time."""
-    above, last = await followed(core, options, path)  # a link's name may have been another file
-    rows = (await list_moments(core, options, At(path=(*above, last)))).rows
     found: list[Showing] = []
     seen = {(row.generation, row.inode) for row in known if _generation(row).live}
-    for label, one in zip(labels(rows)[::-1], rows[::-1], strict=True):
-        attr, past = one.attr, options._replace(at_version=one.version)
-        if (
-            attr
-            and file_type(attr) == FileType.REGULAR
-            and (attr.generation, attr.inode) not in seen
-        ):
+    for label, version, attr in await _moments_of(core, options, path):
+        if (attr.generation, attr.inode) not in seen:
             with suppress(*_NOT_SHOWN, NotSupported):  # its contents may be given up
-                await ask(core, past, BodyMap(At(attr.view, attr.inode), 0, 0, one.version), object)
+                await _need_contents(core, options, attr, version)
                 seen.add((attr.generation, attr.inode))
-                found.append(_showing(attr, one.version, Holder(HolderKind.HISTORY, label)))
+                found.append(_showing(attr, version, Holder(HolderKind.HISTORY, label)))
     return found
 
 

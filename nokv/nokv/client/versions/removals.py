@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -19,7 +19,7 @@ from nokv.client.watch import Change, Watch
 from nokv.errors import CursorTooOld, NokvError, NotFound, PermissionDenied, Stale
 from nokv.types.events import places
 from nokv.types.reads import AttrReply, GetAttr
-from nokv.types.values import At
+from nokv.types.values import At, Attr
 
 SEARCH_S: Final = 5.0
 CHANGES_MAX: Final = 100_000
@@ -129,7 +129,9 @@ async def find_removals(
                 async with asyncio.timeout_at(end_s):
                     wider = await _between(core, options, workspace, first, last, CHANGES_MAX)
                 others = wider.changes if wider and wider.since == first else others
-        removals += _split(burst, await _made_by(core, options, burst[0], others))
+        files = await _written_files(core, options, burst[0], others)
+        others = _made_by(burst[0], others, files)
+        removals += _split(burst, others, _still_written(others, files))
     found = [one for one in removals if any(concerns(change, path) for change in one)]
     return sorted(found, key=lambda one: one[-1].cursor)
 
@@ -160,39 +162,56 @@ def _bursts(changes: Iterable[Change]) -> list[list[Change]]:
     return sorted(bursts, key=lambda one: one[-1].cursor)
 
 
-async def _made_by(
+async def _written_files(
     core: Core, options: Options, removal: Change, changes: Iterable[Change]
-) -> list[Change]:
+) -> dict[Id, Attr]:
+    """Return the present attributes of the files that a removal's client has written meanwhile."""
+    written = {
+        (one.view, one.inode)
+        for one in changes
+        if one.kind == "publish" and one.event.client == removal.event.client
+    }
+    files: dict[Id, Attr] = {}
+    for file in sorted(written):
+        with suppress(NotFound, PermissionDenied, Stale):
+            request = GetAttr(At(*file, follow=False))
+            files[file] = (await ask(core, options, request, AttrReply)).attr
+    return files
+
+
+def _made_by(removal: Change, changes: Iterable[Change], files: Mapping[Id, Attr]) -> list[Change]:
     """Return the other changes of a removal's user and client.
 
     A mount stores written bytes as root, so those count for the file's owner.
     """
-    owners: dict[Id, int | None] = {}
     found: list[Change] = []
     for change in changes:
         if change.kind == "remove" or change.event.client != removal.event.client:
             continue
-        uid, file = change.uid, (change.view, change.inode)
+        uid = change.uid
         if change.kind == "publish" and uid == 0 != removal.uid:
-            if file not in owners:
-                owners[file] = await _owner(core, options, file)
-            uid = owners[file]
+            attr = files.get((change.view, change.inode))
+            uid = attr.uid if attr else None
         if uid == removal.uid:
             found.append(change)
     return found
 
 
-async def _owner(core: Core, options: Options, file: Id) -> int | None:
-    with suppress(NotFound, PermissionDenied, Stale):
-        return (await ask(core, options, GetAttr(At(*file, follow=False)), AttrReply)).attr.uid
-    return None
+def _still_written(changes: Iterable[Change], files: Mapping[Id, Attr]) -> set[Id]:
+    """Return the files that were written again after one of these changes, as a job's log is."""
+    found: set[Id] = set()
+    for change in changes:
+        attr = files.get((change.view, change.inode))
+        if change.kind == "publish" and attr and attr.generation > change.generation:
+            found.add((change.view, change.inode))
+    return found
 
 
-def _split(burst: Sequence[Change], others: Sequence[Change]) -> list[list[Change]]:
+def _split(burst: Sequence[Change], others: Sequence[Change], logs: set[Id]) -> list[list[Change]]:
     """Cut a series at other changes.
 
-    The user's job may write elsewhere while `rm -r` is in the middle of a tree. A cut there would
-    bring back only the rest of the tree.
+    The user's job may write while `rm` is running, and a cut there would bring back only the rest.
+    So a running `rm` is not cut at writes to `logs`, nor within a tree at changes outside of it.
     """
     removed = {(one.view, one.inode) for one in burst}
     versions = [one.cursor for one in others]
@@ -201,8 +220,13 @@ def _split(burst: Sequence[Change], others: Sequence[Change]) -> list[list[Chang
         between = others[
             bisect_right(versions, before.cursor) : bisect_left(versions, after.cursor)
         ]
-        is_running = _parent(before) in removed and after.wall_ns - before.wall_ns < RUNNING_NS
-        if any(not is_running or _parent(one) in removed for one in between):
+        if after.wall_ns - before.wall_ns < RUNNING_NS:
+            between = [
+                one for one in between if one.kind != "publish" or (one.view, one.inode) not in logs
+            ]
+            if _parent(before) in removed:
+                between = [one for one in between if _parent(one) in removed]
+        if between:
             removals.append([])
         removals[-1].append(after)
     return removals

@@ -64,6 +64,8 @@ async def test_it_is_listed_but_neither_read_nor_copied():
         assert (await fs.at(at).stat("/t/tuned/model")).size == LARGE
         with pytest.raises(NotSupported):
             await fs.at(at).read("/t/tuned/model")
+        with pytest.raises(NotSupported):
+            await fs.revert("/t/tuned/model", (await fs.at(at).stat("/t/tuned/model")).generation)
         outcomes = []
         await fs.copy_tree("/t", "/copy", at=at, on_outcome=outcomes.append)
         failed = {one.source for one in outcomes if one.error}

@@ -8,6 +8,7 @@ from tests.unit.server.net.test_token_auth import in_loop
 
 from nokv.client import Listed, Restored
 from nokv.client.restoring.listing import LINES_MAX, Listing
+from nokv.client.restoring.newer_work import with_journals
 from nokv.client.versions import removals
 from nokv.errors import NotADirectory, NotFound
 from nokv.types.moments import RecordMoment, SetHistory
@@ -102,6 +103,16 @@ async def test_a_database_returns_with_its_journal():
         assert await t.undo() == {"db", "db-wal"}
 
 
+@in_loop
+async def test_an_overwritten_database_is_named_with_the_journals_that_it_had():
+    async with team() as t:
+        await t.remove("db-wal")
+        await t.alice.write_bytes("/t/a.csv-wal", b"")
+        past = t.alice.at(t.at)
+        assert await with_journals(past, "/t/db") == ["/t/db", "/t/db-wal"]
+        assert await with_journals(past, "/t/a.csv") == ["/t/a.csv"]
+
+
 @pytest.mark.parametrize("asked", ["/t", "/t/d"])
 @in_loop
 async def test_a_directory_that_exists_again_is_not_named(asked):
@@ -124,6 +135,19 @@ async def test_a_long_removal_beside_a_job_returns_completely(monkeypatch):
         await t.alice.remove_tree("/t/code")
         assert "code/.git/refs/main" in await t.undo()
         assert await t.alice.read("/t/code/.git/HEAD") == b"newer"
+
+
+@pytest.mark.parametrize(("running_s", "names"), [(100, {"a.csv", "b.csv"}), (0, {"b.csv"})])
+@in_loop
+async def test_the_log_of_a_job_does_not_cut_a_running_removal(monkeypatch, running_s, names):
+    monkeypatch.setattr(removals, "RUNNING_NS", running_s * 10**9)
+    async with team() as t:
+        await t.remove("d/x")
+        await t.alice.write_bytes("/t/db", b"written once")
+        for name in "a.csv", "b.csv":
+            await t.remove(name)
+            await t.alice.append("/t/old.log", b"a line")
+        assert await t.undo() == names
 
 
 @in_loop
