@@ -54,7 +54,10 @@ async def _locks(fs: AsyncClient, options: argparse.Namespace) -> int:
             output.line(_fields(row))
     elif found.rows:
         _show(found)
-        output.note("to free a lock, end its process; if you cannot: nokv evict CLIENT")
+        output.note(
+            "to free a lock, end its process; if you cannot: nokv evict CLIENT",
+            "children inherit a flock: fuser -v FILE on that machine lists all who may hold it",
+        )
     else:
         output.note(f"nobody has a lock in {output.shown(options.path)}")
     if found.is_cut:
@@ -84,7 +87,10 @@ async def _evict(fs: AsyncClient, options: argparse.Namespace) -> int:
             return EXIT_FAILED
     await evict(fs.core, client)
     print(f"evicted {client}; it works again after a restart, or as a new mount")
-    output.note("for a mount, nokv doctor on its machine prints the commands")
+    output.note(
+        "for a mount, run umount -f -l DIR on its machine, and mount again",
+        "for one of fstab or systemd, nokv doctor there prints both commands",
+    )
     return 0
 
 

@@ -83,23 +83,28 @@ async def _timeline(fs: AsyncClient, options: argparse.Namespace) -> int:
 
     path, found = options.path, await fs.timeline(options.path)
     states = list(dropwhile(lambda one: one.file_type is None, found.states))
+    losses = await fs.losses(path)
     if not states:
+        if not options.json:
+            _print_removals(losses)
         message = "{} does not exist, and is not in the history"
         raise NotFound(message, path, hint=why_empty(fs.core, is_on=found.is_on))
-    losses = await fs.losses(path)
     if options.json:
         for one in states:
             output.line(_state_fields(one, found, losses))
         return 0
     print(output.table(("TIME", "ENTRIES", "SIZE"), [_row(one) for one in states]))
-    if losses.removals:
-        rows = [_removal_row(one) for one in losses.removals]
-        print("\n" + output.table(("REMOVED", "BY", "COUNT", "NAMES"), rows) + "\n")
+    _print_removals(losses)
     if len(states) == 1:
         output.note(f"{path} has no earlier state", why_empty(fs.core, is_on=found.is_on))
     else:
         print(_advice(options, found, losses))
     return 0
+
+
+def _print_removals(losses: Losses) -> None:
+    if rows := [_removal_row(one) for one in losses.removals]:
+        print("\n" + output.table(("REMOVED", "BY", "COUNT", "NAMES"), rows) + "\n", flush=True)
 
 
 def _advice(options: argparse.Namespace, found: Timeline, losses: Losses) -> str:
