@@ -70,6 +70,8 @@ class Handle(Struct, eq=False):
     """Whether the loss of its writes was logged."""
     executes: bool = False
     """Whether execve(2) has opened it."""
+    uid: int = 0
+    """The user who has opened it for writing."""
 
     def check_lock(self, *, writes: bool = False) -> None:
         """Raise EIO if it has lost a lock, which another machine may hold."""

@@ -75,12 +75,12 @@ class OpenFiles:
         file.adopt(body)
         return file
 
-    def open(self, file: File, flags: int, *, writes: bool) -> Opened:
+    def open(self, file: File, flags: int, *, writes: bool, uid: int = 0) -> Opened:
         """Make a handle, and decide whether the kernel keeps its pages."""
         node, generation = file.node, file.contents.attr.generation
         reads = flags & os.O_ACCMODE != os.O_WRONLY
         handle = Handle(next(self.numbers), node.id, generation, reads, writes)
-        handle.executes = bool(flags & FMODE_EXEC)
+        handle.executes, handle.uid = bool(flags & FMODE_EXEC), uid
         file.handles.add(handle)
         self.handles[handle.number] = handle
         if reads:

@@ -110,6 +110,8 @@ class Source(NamedTuple):
     """The current one of `page_bases.py`."""
     on_changed: Callable[[], None]
     """Called with the last result, if the file is more than what this mount has shown."""
+    uid: int
+    """The user who has made the last change."""
 
 
 class Publisher:
@@ -236,7 +238,7 @@ class Publisher:
         await core.outwait_abandoned(options.deadline_s)  # or a failed publish could follow
         for _ in range(TRIES):
             result = await propose_uploads(
-                core, session, op, uploads, predicates, options.deadline_s
+                core, session, op, uploads, predicates, options.deadline_s, self._file.uid
             )
             if result.code != ResultTooLarge.code:
                 break

@@ -238,7 +238,7 @@ def _handle_row(one: Handle, *, is_whole: bool) -> rows.HandleRow:
     row = rows.HandleRow(
         one.node, one.number, one.generation, one.reads, one.writes, has_failed, one.is_replaced
     )
-    row.executes = one.executes
+    row.executes, row.uid = one.executes, one.uid
     if is_whole:
         errors = _failure(one.error), _failure(one.lost)
         row.rest = rows.HandleRest(

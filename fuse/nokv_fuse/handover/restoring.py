@@ -161,7 +161,7 @@ class Restorer:
         for one in handles:
             handle = Handle(one.number, one.node, one.generation, one.reads, one.writes)
             handle.has_failed, handle.is_replaced = one.has_failed, one.is_replaced
-            handle.executes = one.executes
+            handle.executes, handle.uid = one.executes, one.uid
             if self.is_reload and (rest := one.rest) is not None:
                 handle.error, handle.lost = _error(rest.error), _error(rest.lost)
                 handle.was_reported, handle.lost_lock = rest.was_reported, rest.lost_lock

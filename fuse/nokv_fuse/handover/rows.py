@@ -190,6 +190,7 @@ class HandleRow(Plain, tag=6):
     is_replaced: bool | None
     rest: HandleRest | None = None
     executes: bool = False
+    uid: int = 0
 
 
 class HandleClosed(Plain, tag=7):

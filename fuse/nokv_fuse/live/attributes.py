@@ -156,6 +156,7 @@ class Attributes(Context):
         self.tree.need_writable()
         if handle is not None:
             self.table.use(handle)
+        file.changed_by = who.uid
         file.set(changes)
         return self.entries.local(file)
 
@@ -170,6 +171,7 @@ class Attributes(Context):
             if not file.contents.removes(changes.size):
                 # It may have more bytes. The kernel cannot drop dirty pages during this request.
                 await file.fetch_attributes()
+            file.changed_by = who.uid
             await file.truncate(changes.size, by=opened, clear_set_id=who.uid != 0)
             if handle is None:
                 await file.must_publish()
@@ -177,6 +179,7 @@ class Attributes(Context):
         given = {name for name, value in changes._asdict().items() if value is not None}
         if not given or file.contents.can_wait(who.uid, changes):
             if given:
+                file.changed_by = who.uid
                 file.set(changes)
             return self.entries.local(file)
         if file.contents.has_unpublished(given):

@@ -89,9 +89,10 @@ class Opening(Names, Closing):
             raise self.lookups.stale(who.pid)
         self.table.check_not_running(node, flags)
         self._outdate_attributes(file, asked)
-        opened = self.table.open(file, flags, writes=writes)
+        opened = self.table.open(file, flags, writes=writes, uid=who.uid)
         try:
             if truncates:
+                file.changed_by = who.uid
                 await file.truncate(0, by=None, clear_set_id=who.uid != 0)
                 return opened
             if file.contents.is_behind:
@@ -188,7 +189,7 @@ class Opening(Names, Closing):
         node = self.nodes.get(entry.node)
         self.cache.made(node, attr, time.monotonic_ns())
         file = self.table.files.get(node.id) or self.table.add(node, attr, fresh=True)
-        return entry, self.table.open(file, flags, writes=True)
+        return entry, self.table.open(file, flags, writes=True, uid=who.uid)
 
     async def create_unnamed(
         self, who: Who, parent: int, mode: int, umask: int, flags: int
@@ -207,4 +208,4 @@ class Opening(Names, Closing):
         attr = Attr(NOWHERE, inode, mode, who.uid, gid, 0, 0, *times, 0, 0)
         file = self.table.add(self.nodes.add(attr), attr)
         file.lose_name()
-        return self.entries.local(file), self.table.open(file, flags, writes=True)
+        return self.entries.local(file), self.table.open(file, flags, writes=True, uid=who.uid)

@@ -133,6 +133,7 @@ class ReadWrite(StatFs):
         has_room = file.has_room(offset, n_bytes, mapped=mapped)
         if not (has_room and self.quotas.accept_at_once(n_bytes, node.name[0])):
             return False
+        file.changed_by = opened.uid
         file.keep(offset, data, append=False, clear_set_id=clear_set_id, mapped=mapped)
         return True
 

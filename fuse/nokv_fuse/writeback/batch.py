@@ -45,9 +45,16 @@ class Batch:
         self.written: Final[dict[Inode, Contents]] = {}
         self.changed: Final[dict[Inode, None]] = {}
         """Inodes whose attributes are set by a last step."""
+        self.uids: Final[set[int]] = set()
+        """The users who have made the changes."""
         self._names: list[Step | _NewFile] = []
         self._new: dict[Inode, bool] = {}
         """New files, and whether their first step is the only one, and so has all attributes."""
+
+    @property
+    def uid(self) -> int:
+        """The user whom its events name: root, unless one user has made all changes."""
+        return min(self.uids) if len(self.uids) == 1 else 0
 
     @property
     def is_full(self) -> bool:

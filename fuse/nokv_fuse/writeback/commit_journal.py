@@ -198,8 +198,9 @@ class Journal:
             raise MustWait(self._make_room)
         return overlay
 
-    def note_change(self) -> None:
-        """Schedule the commit of a change that was added to the overlay and the batch."""
+    def note_change(self, uid: int) -> None:
+        """Schedule the commit of a user's change that was added to the overlay and the batch."""
+        self.batch.uids.add(uid)
         self._shared.nodes.touch(self)
         if self.batch.is_full:
             self._seal()
@@ -546,7 +547,8 @@ class Journal:
                 if stored.session is not self._session:
                     await self._need_locks()
                 stored.session.check()
-                done = await stored.send(self.root, self._fencing_number, self._number + 1)
+                number, uid = self._number + 1, sealed.batch.uid
+                done = await stored.send(self.root, self._fencing_number, number, uid)
                 attrs = await self._attributes(sealed.batch, done)
                 break
             except ObjectStoreError as error:

@@ -51,10 +51,10 @@ class OverlayFiles(OverlayReads):
             self._truncate(overlay, found, inode, 0, clear_set_id=who.uid != 0)
         writes = flags & os.O_ACCMODE != os.O_RDONLY
         opened = self.table.open(
-            self.file(found, inode.attr, inode.hole_bytes), flags, writes=writes
+            self.file(found, inode.attr, inode.hole_bytes), flags, writes=writes, uid=who.uid
         )
         if truncates:
-            self.journal.note_change()
+            self.journal.note_change(who.uid)
         self.live.lookups.call_ended(who.pid)
         return opened
 
@@ -82,7 +82,7 @@ class OverlayFiles(OverlayReads):
         assert contents.dirty is not None
         journal.batch.write(inode, contents, len(data), max(0, len(contents.dirty.ranges) - ranges))
         self.cache.outdated(node)
-        journal.note_change()
+        journal.note_change(opened.uid)
         return len(data)
 
     def _need_bound(self, opened: Handle, file: File) -> None:
@@ -149,7 +149,7 @@ class OverlayFiles(OverlayReads):
             change(inode, changes, self.clock.now_ns())
             self.journal.batch.change(inode)
             self.cache.outdated(found)
-        self.journal.note_change()
+        self.journal.note_change(who.uid)
         return self.entry(found, inode)
 
     def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:

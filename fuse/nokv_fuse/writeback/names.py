@@ -36,7 +36,7 @@ class OverlayNames(OverlayContext):
             raise NeedsCluster from None
         entry = self.named(inode, parent, name)
         file = self.table.add(self.nodes.get(entry.node), inode.attr)
-        return entry, self.table.open(file, flags, writes=True)
+        return entry, self.table.open(file, flags, writes=True, uid=who.uid)
 
     def mkdir(self, who: Who, parent: int, name: bytes, mode: int, umask: int) -> Entry:
         """Create a directory."""
@@ -66,7 +66,7 @@ class OverlayNames(OverlayContext):
         inode = overlay.make(self.caller(who, node), directory, name, new, target)
         journal.next_inode += 1
         journal.batch.make(node.at, name, inode)
-        self._added(node, name)
+        self._added(who, node, name)
         return inode
 
     def link(self, who: Who, node: int, parent: int, name: bytes) -> Entry:
@@ -80,7 +80,7 @@ class OverlayNames(OverlayContext):
         overlay.link(self.caller(who, above), inode, self.reached(overlay, above), name, now)
         self.journal.batch.name(now, Link(source.at, above.at, name), inode)
         self.cache.outdated(source)
-        self._added(above, name)
+        self._added(who, above, name)
         return self.named(inode, parent, name)
 
     def unlink(self, who: Who, parent: int, name: bytes) -> None:
@@ -104,7 +104,7 @@ class OverlayNames(OverlayContext):
         self.nodes.drop(parent, name)
         self._removed(removed, inode, (parent, name))
         self.cache.outdated(node)
-        journal.note_change()
+        journal.note_change(who.uid)
 
     def rename(
         self, who: Who, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
@@ -136,12 +136,12 @@ class OverlayNames(OverlayContext):
             self.cache.outdated(one)
         if inode.is_directory:
             journal.moved_directory()
-        self._added(target, new_name)
+        self._added(who, target, new_name)
 
-    def _added(self, directory: Node, name: bytes) -> None:
+    def _added(self, who: Who, directory: Node, name: bytes) -> None:
         self.cache.making(directory, name)
         self.cache.outdated(directory)
-        self.journal.note_change()
+        self.journal.note_change(who.uid)
 
     def _keep_readable(self, inode: Inode, place: Name) -> Node | None:
         """Return the node of an inode that may lose its last name, once its map is in memory."""

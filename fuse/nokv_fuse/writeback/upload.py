@@ -140,13 +140,13 @@ class BatchUpload:
             self._steps[at] = Step(step.time_ns, packed, step.new)
             offset += len(data)
 
-    async def send(self, root: At, fencing_number: int, number: int) -> Replayed:
-        """Commit the batch. If a chunk is too crowded, compact it first."""
+    async def send(self, root: At, fencing_number: int, number: int, uid: int) -> Replayed:
+        """Commit the batch for a user. If a chunk is too crowded, compact it first."""
         core, options = self._core, self._options
         op = Replay(root, fencing_number, number, (*self._packs, *self._steps))
         for _ in range(TRIES):
             result = await propose_uploads(
-                core, self.session, op, self._uploads, (), options.deadline_s
+                core, self.session, op, self._uploads, (), options.deadline_s, uid
             )
             if result.code != ResultTooLarge.code:
                 break

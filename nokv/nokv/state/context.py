@@ -465,7 +465,7 @@ class Context:
                 other,
                 kept_bytes,
                 "" if self.caller.grant is None else self.caller.grant.name,
-                self.caller.uid if self.counters.format >= CLIENTS_FORMAT else None,
+                self.caller.event_uid if self.counters.format >= CLIENTS_FORMAT else None,
             )
         )
 

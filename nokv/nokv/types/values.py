@@ -104,7 +104,7 @@ class Caller(Strict, frozen=True):
     groups: tuple[int, ...] = ()
     """Supplementary groups, at most MANY_GROUPS_MAX."""
     principal: str = ""
-    """Unused."""
+    """If root acts for another user, as a mount does: that user's uid, which events then name."""
     grant: Annotated[Grant | None, since(TOKEN_FORMAT)] = None
     """With a token, the caller can use nothing but its scopes."""
 
@@ -112,6 +112,14 @@ class Caller(Strict, frozen=True):
     def token(self) -> int:
         """The id of the caller's token, or 0."""
         return 0 if self.grant is None else self.grant.token
+
+    @property
+    def event_uid(self) -> int:
+        """The user whom the events of this caller's commands name."""
+        named = self.principal
+        if named and not self.uid and named.isascii() and named.isdigit() and int(named) < 2**32:
+            return int(named)
+        return self.uid
 
 
 class At(Strict, frozen=True):

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
@@ -267,8 +269,11 @@ async def propose_uploads(
     carried: Sequence[Carried],
     predicates: tuple[Predicate, ...],
     deadline_s: float,
+    for_uid: int = 0,
 ) -> Result:
     """Send a command that publishes uploads, and return its result, even a failed one.
+
+    If the client runs as root, the command's events name the user `for_uid`.
 
     Raises:
         TooLarge: the command exceeds its size limit and was not sent.
@@ -290,7 +295,10 @@ async def propose_uploads(
     for one in carried:
         assert one.session is session, "an upload of another session"
         assert not one.is_given_up, "a publish of objects that are deleted"
-    answer = stream.submit(op, timeout_s=deadline_s, predicates=predicates, on_settled=settled)
+    caller = replace(stream.caller, principal=str(for_uid)) if for_uid else None
+    answer = stream.submit(
+        op, timeout_s=deadline_s, predicates=predicates, on_settled=settled, caller=caller
+    )
     for one in carried:
         one.sent()
     try:

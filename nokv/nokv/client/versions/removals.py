@@ -182,7 +182,7 @@ async def _written_files(
 def _made_by(removal: Change, changes: Iterable[Change], files: Mapping[Id, Attr]) -> list[Change]:
     """Return the other changes of a removal's user and client.
 
-    A mount stores written bytes as root, so those count for the file's owner.
+    A mount of 0.5.0 names root for written bytes, so those count for the file's owner.
     """
     found: list[Change] = []
     for change in changes:
