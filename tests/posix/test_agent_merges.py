@@ -48,7 +48,8 @@ def test_ignored_files_neither_conflict_nor_vanish_unnamed(repo: Namespace) -> N
     assert ".env, dev.db" in summary
     assert ".aider.md" in in_repo(repo, printed("merge", summary))
     kept = in_repo(repo, f"{RUN} --merge-if-ok --skip-ignored -- touch new.db")
-    found = in_repo(repo, f"{printed('discard', kept)} a; cat b .env *.db .aider.md")
+    in_repo(repo, f"{printed('discard', kept)} a")
+    found = in_repo(repo, "cat b .env *.db .aider.md")
     assert found.split() == ["1", "mine", "mine", "2"]
 
 
