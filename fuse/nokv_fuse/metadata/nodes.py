@@ -42,9 +42,10 @@ larger one would wait for a shard that does not exist.
 DIRECTORY: Final = int(FileType.DIRECTORY)
 """A plain number, because comparing with an IntEnum is slow."""
 
-KNOWN_MAX: Final = 100_000
+KNOWN_MAX: Final = 80_000
 """Inodes after which the mount makes the kernel forget the oldest ones, because each needs 600
-bytes. The kernel itself keeps them until the whole machine lacks memory."""
+bytes. The kernel itself keeps them until the whole machine lacks memory. From 87,382 entries on,
+a dictionary whose keys keep changing needs twice the memory."""
 
 BATCH: Final = 5000
 """It does so after this many new inodes, for twice as many old ones. The kernel distrusts the
