@@ -28,7 +28,11 @@ RULES = {
         "found.append((file, rival, side, True))",
         "pass",
     ),
-    "compare bytes": (Contents._have_same_bytes, "size = one.node.size", "return True"),
+    "compare bytes": (
+        Contents._have_same_bytes,
+        "await have_same_chunks(left, right, one.node.size)",
+        "True",
+    ),
     "check the target": (Steps._check, "if aspects:", "if False:"),
     "check a removed tree": (Steps._remove_trees, "Aspect.TREE", "0"),
     "check nothing else": (Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),

@@ -159,6 +159,12 @@ def _operands(node: ast.BoolOp, *, is_guard: bool) -> Iterator[tuple[ast.expr, s
                 yield one, str(isinstance(node.op, ast.And))
 
 
+def _definition(code: CodeType, name: str) -> CodeType:
+    """Return the code of a function or class. A generic one lies in that of its parameters."""
+    inner = {one.co_name: one for one in code.co_consts if isinstance(one, CodeType)}
+    return inner.get(name) or _definition(inner[f"<generic parameters of {name}>"], name)
+
+
 @contextmanager
 def _planted(
     path: Path, text: str, names: tuple[str, ...], node: Any, replacement: str
@@ -170,7 +176,7 @@ def _planted(
     lines[first : last + 1] = [changed]
     code = compile("\n".join(lines), str(path), "exec")
     for name in names:
-        code = next(one for one in code.co_consts if getattr(one, "co_name", "") == name)
+        code = _definition(code, name)
     module = ".".join(("nokv.state", *path.relative_to(_STATE).with_suffix("").parts))
     function: Any = reduce(getattr, names, importlib.import_module(module))
     original: CodeType = function.__code__

@@ -18,9 +18,11 @@ from tests.tokens.world import DAY_NS, OTHER_UID, SESSION_NS, UID, USER, inline,
 from nokv import errors
 from nokv.state.ops import session
 from nokv.state.ops.merging import merge
+from nokv.state.reads import list_views
 from nokv.state.views import pins, snapshots
 from nokv.state.views.merge_bases import load_cloned
 from nokv.types import commands as c
+from nokv.types.clients import ClientRecord, ListLocks
 from nokv.types.diffs import History, HolderKind
 from nokv.types.inline import MoveClosed
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
@@ -51,6 +53,7 @@ from nokv.types.views import (
     Clone,
     CloneFirst,
     GetSnapshot,
+    ListSnapshots,
     ListViews,
     Rollback,
     SnapshotCreate,
@@ -233,6 +236,24 @@ def test_snapshots_are_limited_for_each_token() -> None:
             p.do(snapshot(p, "team/me", "second"))
         p.do(SnapshotDelete("first"))
         p.do(snapshot(p, "team/me", "second"))
+
+
+def test_a_token_learns_when_it_has_half_of_its_own_snapshots() -> None:
+    p = Program(0)
+    with patch.object(list_views, "SNAPSHOTS_PER_TOKEN_MAX", 2):
+        assert not p.read(ListSnapshots(limit=1)).is_half_full
+        p.do(snapshot(p, "team/me", "first"))
+        assert p.read(ListSnapshots(limit=1)).is_half_full
+
+
+def test_a_token_sees_only_the_id_and_host_of_a_lock_holder() -> None:
+    p = Program(0)
+    holder = ClientRecord("a" * 12, "gpu-17", "nokv-mount", "/mnt/ai", "gpu-17")
+    opening = c.OpenSession(b"holder".ljust(16), SESSION_NS, client=holder)
+    lock = SetLock(p.world.at("data/f"), LockKind.FLOCK, 1, write=True)
+    p.world.do(lock, ROOT, p.world.do(opening, ROOT, 0).session)
+    (row,) = p.read(ListLocks(p.world.at("data"))).rows
+    assert row.client == ClientRecord(holder.id, holder.host)
 
 
 def test_tokens_leave_room_for_the_snapshots_and_pins_of_others() -> None:
