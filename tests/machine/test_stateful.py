@@ -58,12 +58,13 @@ def checked_world(check):
     world = NamespaceMachine.make_world()
 
     def apply(*arguments, **named):
-        results = World.apply(world, *arguments, **named)
         try:
-            check(world)
-        except AssertionError as error:
-            raise Noticed from error
-        return results
+            return World.apply(world, *arguments, **named)
+        finally:  # the comparison with the model may notice the bug in the same entry
+            try:
+                check(world)
+            except AssertionError as error:
+                raise Noticed from error
 
     world.apply = apply
     return world
