@@ -39,7 +39,7 @@ from nokv.types.formats import (
     NAME_LEASES_FORMAT,
     OWN_CHANGES_FORMAT,
 )
-from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
+from nokv.types.limits import MAPS_MAX
 from nokv.types.reads import (
     AttrReply,
     BodyMaps,
@@ -184,8 +184,11 @@ class DelegatedRequests(Requests):
 
     # ------------------------------------------------------------ getting directories
 
-    def _missed(self, attr: Attr | At, weight: int = 1) -> None:
-        """Count a read about a directory that memory could not answer."""
+    def _missed(self, attr: Attr | At, weight: int = 1, *, lacks_map: bool = False) -> None:
+        """Count a read about a directory that memory could not answer.
+
+        `lacks_map`: memory knew the file, but not its map, as after the mount has written it.
+        """
         at, node = At(attr.view, attr.inode), self._nodes.of(attr)
         if node is None or shard_of(at.view, at.inode) or len(self._tasks) >= TASKS_MAX:
             return
@@ -195,7 +198,7 @@ class DelegatedRequests(Requests):
         grant = self.delegations.granted(at)
         if grant is not None and grant.path == path:
             grant.missed += weight
-            self._load_if_worth(grant)
+            self._load_if_worth(grant, lacks_map=lacks_map)
         elif path is not None and self.delegations.missed(at, weight, boot_ns()):
             was_empty = not self._listings.postponed
             if not self._listings.postpone(at, boot_ns()):
@@ -245,33 +248,23 @@ class DelegatedRequests(Requests):
                 if version and self._on_recall:
                     self._on_recall(at, version)
 
-    def _load_if_worth(self, grant: Grant) -> None:
-        if grant.attr is None:
+    def _load_if_worth(self, grant: Grant, *, lacks_map: bool = False) -> None:
+        names = self._directories.order(grant.at)
+        if grant.attr is None or grant.is_loading or (names is not None and not lacks_map):
             return
-        entries = grant.attr.children
-        is_worth = grant.missed * ENTRIES_PER_MISS >= entries and self._directories.has_room(
-            entries
-        )
-        if is_worth and not grant.is_loading and self._directories.order(grant.at) is None:
+        entries = grant.attr.children if names is None else len(names)
+        if grant.missed * ENTRIES_PER_MISS >= entries and self._directories.has_room(entries):
             grant.is_loading, grant.missed = True, 0
             self._start(self._load(grant))
 
     async def _load(self, grant: Grant) -> None:
         """Read a whole directory, and the maps of its files of one chunk, while there is room."""
-        at, directories, held, files = grant.at, self._directories, self._held, list[At]()
+        at, directories, held = grant.at, self._directories, self._held
         first = held.tick
         try:
-            if not held.accepts(grant, first):
-                return
-            directories.begin_order(at)
-            async for page in read_pages(super().read, at):
-                if not held.accepts(grant, first):
-                    return
-                for one in page.entries:
-                    attr = one.attr if held.keep_entry(grant, one.name, one, first) else None
-                    if attr and one.file_type == _REGULAR and 0 < attr.size <= CHUNK_BYTES:
-                        files.append(At(one.view, one.inode))
-            directories.end_order(at)
+            if directories.order(at) is None:
+                await self._load_names(grant, first)
+            files = held.files_without_maps(at)
             while files and directories.has_room(MAPS_MAX) and held.accepts(grant, first):
                 reply = await super().read(BodyMaps(tuple(files[:MAPS_MAX])), BodyMapsReply)
                 del files[: len(reply.maps)]
@@ -280,6 +273,18 @@ class DelegatedRequests(Requests):
                         directories.keep_map(at, found.attr, found.chunks, 0, found.next_chunk)
         finally:
             grant.is_loading = False
+
+    async def _load_names(self, grant: Grant, sent: int) -> None:
+        held = self._held
+        if not held.accepts(grant, sent):
+            return
+        self._directories.begin_order(grant.at)
+        async for page in read_pages(super().read, grant.at):
+            if not held.accepts(grant, sent):
+                return
+            for entry in page.entries:
+                held.keep_entry(grant, entry.name, entry, sent)
+        self._directories.end_order(grant.at)
 
     def _keep_reply(self, grant: Grant | None, name: bytes, reply: AttrReply, sent: int) -> None:
         """Keep the reply about a name in the directory of `grant`, or about a held directory."""
@@ -395,7 +400,8 @@ class DelegatedRequests(Requests):
         grant = await self._usable(directory, caller, os.X_OK)
         if grant is not None and path not in (None, grant.path):
             grant = None
-        if grant is not None and (known := self._named(grant, name)) is not None:
+        known = None if grant is None else self._named(grant, name)
+        if grant is not None and known is not None:
             attr = known.attr
             if attr.mode >> 12 == DIRECTORY and self.core.router.format >= NAME_LEASES_FORMAT:
                 is_leased = self.delegations.lease_name(grant.at, name, boot_ns())
@@ -416,7 +422,7 @@ class DelegatedRequests(Requests):
             raise
         finally:
             if not directory.path:
-                self._missed(directory)
+                self._missed(directory, lacks_map=known is not None)
         self._keep_reply(grant, name, reply, sent)
         if reply.attr.mode >> 12 == DIRECTORY:
             self._missed(reply.attr)
@@ -445,9 +451,6 @@ class DelegatedRequests(Requests):
                 return grant, place[1], found
         return grant, b"", None
 
-    def _missed_inode(self, attr: Attr) -> None:
-        self._missed(attr if attr.mode >> 12 == DIRECTORY else At(attr.view, attr.parent))
-
     async def attributes(self, at: At, caller: Caller = ROOT) -> AttrReply:
         """Return what an address leads to. For a directory, `is_original` is unknown."""
         grant = None if at.path else await self._usable(at, caller, 0)
@@ -463,7 +466,8 @@ class DelegatedRequests(Requests):
         self._keep_reply(grant, name, reply, sent)
         if grant and not name and self._held.accepts_file(grant, reply.attr, sent):
             self._directories.keep_attributes(grant.at, reply.attr, reply.hole_bytes)
-        self._missed_inode(reply.attr)
+        attr = reply.attr
+        self._missed(attr if attr.mode >> 12 == DIRECTORY else At(attr.view, attr.parent))
         return reply
 
     async def body(self, at: At) -> OpenBody:
@@ -478,7 +482,7 @@ class DelegatedRequests(Requests):
         if grant and body.chunks is not None and self._held.accepts_file(grant, body.attr, sent):
             self._directories.keep_attributes(grant.at, body.attr, body.size - body.stored_bytes)
             self._directories.keep_map(grant.at, body.attr, body.chunks)
-        self._missed_inode(body.attr)
+        self._missed(At(body.attr.view, body.attr.parent), lacks_map=is_file)
         return body
 
     async def read(self, request: Read, kind: type[T], caller: Caller = ROOT) -> T:

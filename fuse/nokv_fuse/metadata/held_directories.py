@@ -15,9 +15,9 @@ from typing import Final
 
 from nokv.errors import NotFound
 from nokv.types.delegations import DelegationReply
-from nokv.types.limits import NAME_BYTES_MAX
+from nokv.types.limits import CHUNK_BYTES, NAME_BYTES_MAX
 from nokv.types.reads import UNCOUNTED, AttrReply, DirEntry
-from nokv.types.values import At, Attr
+from nokv.types.values import At, Attr, FileType
 from nokv_fuse.metadata.delegations import Delegations, Grant
 from nokv_fuse.metadata.directory_cache import DirectoryCache, entry_of
 from nokv_fuse.metadata.nodes import DIRECTORY
@@ -152,6 +152,17 @@ class HeldDirectories:
         assert entry is not None
         found = self._file(at, entry) if plus else None
         return entry if found is None else entry_of(name, found)
+
+    def files_without_maps(self, at: At) -> list[At]:
+        """Return the files of one chunk in a listed directory whose maps are unknown."""
+        files = []
+        for name in self.cache.order(at) or ():
+            attr = self.listed(at, name, plus=True).attr
+            if attr is None or attr.mode >> 12 != FileType.REGULAR or attr.size > CHUNK_BYTES:
+                continue
+            if self.cache.whole_map(at, attr) is None:
+                files.append(At(attr.view, attr.inode))
+        return files
 
     def _file(self, at: At, entry: DirEntry) -> AttrReply | None:
         return None if key_of(entry) in self.pending else self.cache.attributes(at, entry)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from nokv.errors import Delegated, NokvError, OutcomeUnknown
 from nokv.server.shard.delegation_recalls import Recalls
 from nokv.types import commands as c
 from nokv.types.delegations import LEASE_S, QUIET_S, GetDelegation
+from nokv.types.limits import MAPS_MAX
 from nokv.types.reads import (
     BodyMap,
     BodyMaps,
@@ -42,6 +44,7 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import delegated_reads
 from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.metadata.delegations import IDLE_NS, Delegations
+from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS
 from nokv_fuse.metadata.held_directories import HeldDirectories
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.values import Who
@@ -416,6 +419,33 @@ async def test_a_lone_mount_recalls_nothing(world: World) -> None:
     assert world.recalls.recalls_total == 0
     await world.cached.attributes(At())
     await compare(world)
+
+
+@pytest.mark.parametrize("by_name", [True, False])
+def test_the_maps_of_own_files_are_read_together(by_name: bool) -> None:
+    async def test(world: World) -> None:
+        fs, who, files = world.fs, Who(0, 0, 1), 4 * MAPS_MAX
+        await world.delegate(At())
+        directory = (await fs.mkdir(who, 1, b"d", 0o755, 0)).node
+        inodes = {}
+        for name in (b"%d" % number for number in range(files)):
+            entry, opened = await fs.create(who, directory, name, 0o644, 0, os.O_WRONLY)
+            await fs.write(opened.handle, 0, name, append=False, clear_set_id=False)
+            await fs.flush(opened.handle, 0)
+            await fs.release(opened.handle, 0)
+            inodes[name] = fs.nodes.known(entry.node).at
+        at, reads = fs.nodes.known(directory).at, world.cluster.reads
+        for name, inode in inodes.items():
+            if by_name:
+                _, body = await world.cached.look_up(at, name, None, ROOT)
+            else:
+                body = await world.cached.body(inode)
+            assert await body.read(0, 100) == name
+            body.close()
+            await world.settle()
+        assert world.cluster.reads - reads <= files // ENTRIES_PER_MISS + files // MAPS_MAX
+
+    run(test)
 
 
 @with_world
