@@ -4,6 +4,7 @@ import crypto from "crypto";
 import fs from "fs";
 
 const SIGNING_KEY = Buffer.from("@key", "hex");
+const HEADER_VERSION = 5;
 const BODY_START_AT = 56;
 
 function sign(key, text) {
@@ -67,13 +68,17 @@ function allowedBytes(r) {
     return start < end && end <= coveredEnd(r, key, name[1], start) ? end - start : 0;
 }
 
-// Return the length of the object in a cache file: see ngx_http_file_cache_header_t, version 5.
+// Return the length of the object in a cache file: see ngx_http_file_cache_header_t.
+// Return null for another version of that header. The client still verifies the bytes.
 function storedBytes(uri) {
     const name = crypto.createHash("md5").update(uri).digest("hex");
     const file = fs.openSync(`objects/${name.slice(30)}/${name.slice(28, 30)}/${name}`, "r");
     try {
         const head = Buffer.alloc(BODY_START_AT + 2);
         fs.readSync(file, head, 0, head.length, 0);
+        if (head.readUInt32LE(0) !== HEADER_VERSION) {
+            return null;
+        }
         return fs.fstatSync(file).size - head.readUInt16LE(BODY_START_AT);
     } finally {
         fs.closeSync(file);
@@ -87,7 +92,8 @@ function checkAnswer(r) {
     if (isHit || r.status === 200) {
         const length = parseInt(r.headersIn["X-Shape"], 10);
         const hasLength = r.status === 200 && Number(r.headersOut["Content-Length"]) === length;
-        if (!hasLength || (isHit && storedBytes(r.uri) !== length)) {
+        const stored = hasLength && isHit ? storedBytes(r.uri) : null;
+        if (!hasLength || (stored !== null && stored !== length)) {
             throw Error("the object is damaged");
         }
     }

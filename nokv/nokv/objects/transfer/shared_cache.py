@@ -126,7 +126,8 @@ class SharedCaches:
     async def fill(self, name: str, headers: dict[str, str]) -> None:
         """Let each cache that keeps a copy of an object fetch it."""
         for copy in range(self._settings.copies):
-            if (answer := await self.get(name, headers, len, copy) if headers else None) is None:
+            answer = await self.get(name, headers, _accept_any, copy) if headers else None
+            if answer is None:
                 raise Unavailable(f"no shared cache works: {self.counts.error}", hint=HINT)
             if answer.status != HTTPStatus.PARTIAL_CONTENT:
                 kind, reason = DECLINED[answer.status]
@@ -218,6 +219,10 @@ def _reason(answer: Answer) -> str:
     if not answer.headers.get("content-type", "").startswith("text/plain"):
         return ""
     return bytes(answer.body[:REASON_BYTES_MAX]).decode(errors="replace")
+
+
+def _accept_any(_: object) -> None:
+    """Check nothing, because the bytes of a fill are not used."""
 
 
 def _checked(answer: Answer, check: Check) -> Answer:

@@ -84,7 +84,7 @@ class Commits:
         return {
             kept_name(self._prefix, name, value, self.refs, self.sides.target.refs): value
             for name, value in sorted(wanted)
-            if value in lost or (self.history.commit(value) or (b"",))[0] != value  # or it is a tag
+            if value in lost or not self.history.is_commit(value)  # such as a tag
         }
 
 
