@@ -28,7 +28,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Final
 
-from nokv.mounts import PROCESS_XATTR
+from nokv.host.mounts import PROCESS_XATTR
 
 MIB: Final = 1 << 20
 SAMPLE_BYTES: Final = 100 << 10

@@ -17,8 +17,8 @@ from bench.harness.builds import NOKV, Build
 from bench.harness.charts import draw
 from bench.harness.comparison import Line
 from bench.harness.report import Row, save, show
-from nokv import mounts
 from nokv.errors import ConfigError
+from nokv.host import mounts
 from nokv.local.cluster import LocalCluster, Settings
 from nokv.local.folder import Store
 from nokv.testing.minio import MinIO

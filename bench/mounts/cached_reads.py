@@ -17,8 +17,8 @@ from bench.harness.processes import metric
 from bench.harness.run import Bench
 from bench.mounts import programs
 from bench.mounts.programs import BY_NAME, EXPIRED_S, Places, drop_pages
+from nokv.host.mounts import STATS_XATTR
 from nokv.local.folder import ClusterFolder
-from nokv.mounts import STATS_XATTR
 
 TITLE: Final = "Reading again, with the caches: the live mount (NoKV) and a mounted snapshot"
 SNAPSHOT: Final = "snapshot"

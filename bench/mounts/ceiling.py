@@ -31,8 +31,8 @@ from bench.harness.report import number, print_table, save_json
 from bench.harness.run import Bench, can_mount
 from bench.peers import juicefs
 from bench.peers.juicefs import JUICEFS
-from nokv import mounts
 from nokv.client.datasets.dataset_files import DatasetFiles
+from nokv.host import mounts
 from nokv.objects.cache.files_eviction import FREE_SHARE
 
 MIB: Final = 1 << 20

@@ -23,8 +23,8 @@ from bench.harness.file_loads import LISTED, MIB, turns
 from bench.harness.processes import cpu_s, node_pids
 from bench.harness.report import Row, print_table, save
 from bench.harness.run import Bench, can_mount, store_on
-from nokv import mounts
 from nokv.client.fs import AsyncClient
+from nokv.host import mounts
 
 TITLE: Final = "A mount, the same commits and reads through the client, and a local filesystem"
 

@@ -23,8 +23,8 @@ from bench.harness.processes import anonymous_mib, metric
 from bench.harness.run import Bench, store_on
 from bench.scale.commands import SAMPLE_BYTES
 from nokv.client import AsyncClient
+from nokv.host.mounts import STATS_XATTR
 from nokv.local.folder import ClusterFolder
-from nokv.mounts import STATS_XATTR
 
 FILES: Final = 1_300_000
 """For `--seconds 1`."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv.mounts import FILESYSTEM, MNT_DETACH, Mounted, call, find_mount
+from nokv.host.mounts import FILESYSTEM, MNT_DETACH, Mounted, call, find_mount
 from nokv_csi.errors import Code, Refusal
 
 SYS_OPEN_TREE: Final = 428

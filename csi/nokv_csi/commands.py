@@ -156,7 +156,7 @@ def _root(text: str) -> str:
 
 
 def _start_logging() -> None:
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
 
     logging.basicConfig(handlers=[line_handler()])
     logging.getLogger("nokv.csi").setLevel(logging.INFO)
@@ -192,7 +192,7 @@ def _node(options: argparse.Namespace) -> int:
 
 
 def _mounter(options: argparse.Namespace) -> int:
-    from nokv.mounts import check
+    from nokv.host.mounts import check
     from nokv.objects.cache.disk import find_cache
     from nokv_csi.mounter import serve
     from nokv_csi.staged_volume import Settings

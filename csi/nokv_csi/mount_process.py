@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from nokv.mounts import PATH_XATTR
+from nokv.host.mounts import PATH_XATTR
 from nokv_csi import bind_mounts
 from nokv_csi.errors import Code, Refusal
 from nokv_csi.threads import in_thread

@@ -17,9 +17,9 @@ import msgspec
 
 from nokv.concurrency.unused_memory import free_regularly
 from nokv.errors import ConfigError
+from nokv.host.mounts import FILESYSTEM, mount_table
 from nokv.monitoring.exposition import Exposition, escape
 from nokv.monitoring.http import PROMETHEUS, TEXT, Answer, HttpServer
-from nokv.mounts import FILESYSTEM, mount_table
 from nokv.wire.address import is_loopback, parse_address
 from nokv_csi import bind_mounts
 from nokv_csi.errors import Code, Refusal, invalid, refusing

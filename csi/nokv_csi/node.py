@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from google.protobuf.message import Message
 
-from nokv.mounts import real_path
+from nokv.host.mounts import real_path
 from nokv_csi import bind_mounts, options
 from nokv_csi.errors import Busy, Code, Refusal, invalid
 from nokv_csi.grpc_server import require

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from nokv.errors import NoAttribute, NotPermitted
-from nokv.variables import KEYS_ENV, read_variables
+from nokv.settings.variables import KEYS_ENV, read_variables
 from nokv_csi import bind_mounts, volume_ids
 from nokv_csi.errors import Code, Refusal, refusing
 from nokv_csi.mount_process import Child

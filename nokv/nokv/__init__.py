@@ -12,9 +12,10 @@ with nokv.connect_sync() as fs:  # the cluster named by NOKV_CLUSTER, or started
 from __future__ import annotations
 
 import concurrent.futures.thread  # noqa: F401 - no thread can import it after the main one has ended
+import sys as _sys
 from typing import TYPE_CHECKING
 
-from nokv import errors
+from nokv import _moved, errors
 
 if TYPE_CHECKING:
     from nokv import types
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from nokv.client.sync import Client, connect_sync
 
     __version__: str
+
+_sys.meta_path.append(_moved.MovedModules())
 
 _LAZY = {
     "types": "nokv.types",

@@ -7,10 +7,10 @@ import urllib.request
 import pytest
 
 from nokv.cli.main import main
-from nokv.default_cluster import default_folder
 from nokv.errors import WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import create
+from nokv.settings.default_cluster import default_folder
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import Hello
 from nokv.wire.secret import CLUSTER_OF_SECRET, hello_with

@@ -10,8 +10,8 @@ import pytest
 from tests.csi.machine import Machine
 
 import nokv
-from nokv import mounts
 from nokv.errors import ConfigError
+from nokv.host import mounts
 from nokv.testing.cluster import LocalCluster
 
 

@@ -17,7 +17,7 @@ import pytest
 from tests.posix.conftest import Namespace
 from tests.waiting import until
 
-from nokv import mounts
+from nokv.host import mounts
 from nokv.local.cluster import LocalCluster
 from nokv.types.limits import SESSION_TTL_NS_DEFAULT
 

@@ -18,8 +18,8 @@ from typing import Any, Final, Self
 import pytest
 from tests.unit.client.loopback import served
 
-from nokv import mounts
 from nokv.errors import ConfigError
+from nokv.host import mounts
 
 PREPARE = "mount -t tmpfs tests /mnt; mkdir /mnt/nokv; echo ready; exec cat"
 """Other users cannot enter the temporary directories of pytest."""
@@ -59,7 +59,7 @@ RELEASE = tuple(int(number) for number in re.findall(r"\d+", os.uname().release)
 
 SIGNALLING = """
 import os, select, signal, sys
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 server, keeper = (int(os.getxattr(sys.argv[1], name)) for name in sys.argv[2:4])
 number, ends = int(sys.argv[4]), [pidfd_open(server), pidfd_open(keeper)]
 os.kill(server if number == signal.SIGSTOP else keeper, number)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nokv import mounts
+from nokv.host import mounts
 
 M = os.environ.get("M", "")
 DRAW = random.Random(1)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import nokv
-from nokv import mounts
+from nokv.host import mounts
 
 M = os.environ["M"]
 LARGE = random.Random(1).randbytes(3 << 20)

@@ -10,8 +10,8 @@ import pytest
 from tests.cluster.builds import released_before, unpack_released
 from tests.posix.conftest import NOKV, RELEASE, Namespace
 
+from nokv.host.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.local.cluster import LocalCluster
-from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.types.formats import CACHED_LOCKS_FORMAT
 
 pytestmark = [pytest.mark.fuse, pytest.mark.cluster, pytest.mark.mount, pytest.mark.timeout(400)]

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from tests.posix.conftest import NOKV, Namespace
 
-from nokv.default_cache import is_suitable
 from nokv.local.cluster import LocalCluster
+from nokv.objects.cache.default_place import is_suitable
 
 pytestmark = [pytest.mark.fuse, pytest.mark.mount]
 

@@ -14,8 +14,8 @@ import pytest
 from tests.posix.conftest import NOKV, Namespace
 from tests.unit.client.loopback import ROOT, Cluster, served, serving
 
+from nokv.host.mounts import PROCESS_XATTR
 from nokv.local.cluster import LocalCluster
-from nokv.mounts import PROCESS_XATTR
 from nokv.types.reads import ListSessions, SessionsReply
 
 pytestmark = pytest.mark.fuse

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from tests.posix.conftest import NOKV, Namespace
 
+from nokv.host.mounts import PROCESS_XATTR
 from nokv.local.cluster import LocalCluster
-from nokv.mounts import PROCESS_XATTR
 
 pytestmark = pytest.mark.fuse
 
@@ -125,7 +125,7 @@ for number, (lock, change) in enumerate(itertools.product(LOCKS, CHANGES)):
 
 SENT = """
 import ctypes, os, pathlib, sys
-from nokv.mounts import call as call_c
+from nokv.host.mounts import call as call_c
 here, there = (pathlib.Path(one, "log") for one in sys.argv[1:])
 
 def send(source, target):

@@ -20,8 +20,8 @@ from tests.unit.client.loopback import serving
 
 import nokv
 from nokv.client.sync import Client
+from nokv.host.mounts import KEEPER_XATTR, PROCESS_XATTR, STATS_XATTR
 from nokv.local.cluster import LocalCluster
-from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR, STATS_XATTR
 from nokv.types.formats import RELEASED_FORMATS
 
 pytestmark = pytest.mark.fuse

@@ -15,8 +15,8 @@ from tests.posix.conftest import NOKV, RELEASE, Namespace
 from tests.unit.agent.reserving import served
 
 import nokv
-from nokv import mounts
 from nokv.client.sync import Client
+from nokv.host import mounts
 
 pytestmark = [
     pytest.mark.fuse,

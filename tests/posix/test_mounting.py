@@ -15,7 +15,7 @@ import pytest
 from tests.posix.conftest import NOKV, Namespace
 from tests.unit.client.loopback import served
 
-from nokv.mounts import PROCESS_XATTR
+from nokv.host.mounts import PROCESS_XATTR
 
 pytestmark = pytest.mark.fuse
 
@@ -58,7 +58,7 @@ except ProcessLookupError:
 
 WATCHER = """
 import os, select, signal, sys
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 top, xattr, watcher = sys.argv[1:]
 if not watcher:
     process = os.getxattr(top, xattr).decode()
@@ -431,7 +431,7 @@ def test_a_mount_in_use(mount: Namespace) -> None:
 
 UNMOUNTING = """
 import ctypes, os, select, sys
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 top = sys.argv[1]
 process = pidfd_open(int(os.getxattr(top, sys.argv[2])))
 for fd in [os.open(top, os.O_RDONLY) for _ in range(900)]:
@@ -505,7 +505,7 @@ def test_the_second_signal_ends_a_mount_in_use(namespace: Namespace) -> None:
 
 ENDING = """
 import os, select, signal, sys
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 process = pidfd_open(int(sys.argv[1]))
 os.kill(int(sys.argv[1]), signal.SIGTERM)
 assert select.select([process], [], [], 30)[0]
@@ -550,7 +550,7 @@ def test_killed_programs_and_umount_do_not_wait_for_the_cluster(
 
 FORCING = """
 import ctypes, os, select, subprocess, sys, time
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 top = sys.argv[1]
 process = pidfd_open(int(os.getxattr(top, sys.argv[2])))
 program = subprocess.Popen(["mkdir", top + "/new"], stderr=subprocess.DEVNULL)

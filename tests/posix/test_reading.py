@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.posix.conftest import Namespace
 
-from nokv.mounts import PROCESS_XATTR
+from nokv.host.mounts import PROCESS_XATTR
 
 pytestmark = [pytest.mark.fuse, pytest.mark.mount]
 

@@ -15,7 +15,7 @@ from tests.posix.conftest import Namespace
 from tests.unit.client.loopback import Cluster, serving
 
 import nokv
-from nokv.mounts import STATS_XATTR
+from nokv.host.mounts import STATS_XATTR
 
 pytestmark = pytest.mark.fuse
 

@@ -253,7 +253,9 @@ def test_reloads_that_are_refused(space: Namespace) -> None:
     assert space.run(*reload).returncode == 2
     space.mount()
     assert space.run(*reload, "--read-only").returncode == 2
-    code = "import os; from nokv import mounts; os.seteuid(1); print(mounts.reload('/mnt/nokv'))"
+    code = (
+        "import os; from nokv.host import mounts; os.seteuid(1); print(mounts.reload('/mnt/nokv'))"
+    )
     assert "only root" in space.run(sys.executable, "-c", code).stdout
     assert stats(space)["reloads"] == 0
     space.unmount()

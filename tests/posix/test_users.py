@@ -14,7 +14,7 @@ from tests.posix.conftest import NOKV, Namespace
 from tests.posix.test_successors import HANGING
 from tests.unit.client.loopback import served
 
-from nokv.mounts import CONNECTIONS, PROCESS_XATTR
+from nokv.host.mounts import CONNECTIONS, PROCESS_XATTR
 
 pytestmark = [
     pytest.mark.fuse,

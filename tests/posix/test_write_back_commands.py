@@ -22,9 +22,9 @@ from tests.unit.client.loopback import serving
 import nokv
 from nokv.client.cluster.core import ClientConfig
 from nokv.client.sync import Client
+from nokv.host.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
-from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.types.formats import RELEASED_FORMATS, WRITE_BACK_FORMAT
 from nokv_fuse.writeback.workspace import SESSION_S
 
@@ -36,7 +36,7 @@ RUN: Final = f"{' '.join(NOKV)} run"
 
 KILL: Final = f"""{sys.executable} -I -c '
 import os, select, signal, sys
-from nokv.mounts import pidfd_open
+from nokv.host.mounts import pidfd_open
 server = int(os.getxattr(sys.argv[1], "{PROCESS_XATTR}"))
 keeper = int(os.getxattr(sys.argv[1], "{KEEPER_XATTR}"))
 ends = pidfd_open(server), pidfd_open(keeper)

@@ -23,7 +23,7 @@ from tests.posix.prefixes import Program, Tree
 import nokv
 from nokv.client.sync import Client
 from nokv.errors import NokvError
-from nokv.mounts import KEEPER_XATTR
+from nokv.host.mounts import KEEPER_XATTR
 from nokv.types.write_back import GetWriteBack, WriteBackReply
 
 pytestmark = pytest.mark.fuse

@@ -42,7 +42,7 @@ BOOT = (
     "fuse/nokv_fuse/process/",
     "nokv/nokv/cli/fstab.py",
     "nokv/nokv/cli/mount/mount.py",
-    "nokv/nokv/mounts.py",
+    "nokv/nokv/host/mounts.py",
     "tests/hosts/",
 )
 """Besides the units: the lines of fstab, the mount's start and end, and their test."""

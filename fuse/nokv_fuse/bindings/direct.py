@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from nokv.errors import ReadOnly, Stale
-from nokv.mounts import (
+from nokv.host.mounts import (
     KEEPER_XATTR,
     NAMESPACE_XATTR,
     PROCESS_XATTR,

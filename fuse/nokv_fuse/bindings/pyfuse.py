@@ -21,9 +21,9 @@ import pyfuse3.asyncio
 from msgspec.structs import replace
 from pyfuse3 import EntryAttributes, FileInfo, RequestContext, SetattrFields, StatvfsData
 
-from nokv import mounts
 from nokv.client.inner import st_ino
 from nokv.errors import NotFound, ReadOnly, Stale
+from nokv.host import mounts
 from nokv.objects.interface import Data
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv_fuse.bindings.calls import storable_time

@@ -12,7 +12,7 @@ import socket
 import sys
 
 from nokv.errors import NokvError
-from nokv.log_lines import line_handler
+from nokv.host.log_lines import line_handler
 from nokv_fuse.handover.ledger import Ledger
 from nokv_fuse.process import event_loop
 from nokv_fuse.process.keeper_channel import KeeperChannel

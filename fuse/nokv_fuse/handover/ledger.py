@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from nokv.errors import ConfigError
-from nokv.mounts import memfd_create
+from nokv.host.mounts import memfd_create
 from nokv_fuse.handover import rows
 from nokv_fuse.handover.rows import Row
 from nokv_fuse.values import TREE_BITS

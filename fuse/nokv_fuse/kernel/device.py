@@ -16,8 +16,8 @@ from itertools import starmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv import mounts
 from nokv.errors import ConfigError
+from nokv.host import mounts
 from nokv.objects.interface import Data
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.notifications import Notifications, look_up

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 
-from nokv.mounts import abort, pidfd_open
-from nokv.parent_death import set_parent_death_signal
+from nokv.host.mounts import abort, pidfd_open
+from nokv.host.parent_death import set_parent_death_signal
 
 
 class Notifier[K: Hashable]:

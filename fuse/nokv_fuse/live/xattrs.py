@@ -10,7 +10,7 @@ from typing import Final
 
 from nokv.client.inner import join, verified_etag
 from nokv.errors import NoAttribute, NotSupported, Stale
-from nokv.mounts import PATH_XATTR, REFRESH_XATTR
+from nokv.host.mounts import PATH_XATTR, REFRESH_XATTR
 from nokv.types.commands import GenerationIs, RemoveXattr, SetEtag, SetXattr
 from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
 from nokv.types.s3 import PROPERTIES

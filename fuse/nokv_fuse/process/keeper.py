@@ -293,7 +293,7 @@ class Keeper:
 
     def _become_successor(self, channel: int, peer: int) -> None:
         try:
-            # Until it has its `KeeperChannel`. This file cannot import `nokv.parent_death`.
+            # Until it has its `KeeperChannel`. This file cannot import `nokv.host.parent_death`.
             if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL):
                 raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
             errors = -1

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from nokv.mounts import Made
-from nokv.parent_death import set_parent_death_signal
+from nokv.host.mounts import Made
+from nokv.host.parent_death import set_parent_death_signal
 from nokv_fuse.process import keeper
 
 SEARCHED: Final = re.compile(r"LD_|PYTHON|.*SSL|.*PATH$")

@@ -19,9 +19,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from nokv import mounts
 from nokv.errors import ConfigError, NokvError
-from nokv.parent_death import set_parent_death_signal
+from nokv.host import mounts
+from nokv.host.parent_death import set_parent_death_signal
 from nokv_fuse.process import user_servers
 from nokv_fuse.process.startup_checks import avoid_imports
 

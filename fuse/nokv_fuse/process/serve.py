@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Final
 from nokv.client import AsyncClient
 from nokv.client.inner import Connecting, Core, Options, components
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
-from nokv.default_cache import use_default
+from nokv.host.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, can_record, device_of, record_source
 from nokv.monitoring.http import Answer, HttpServer
-from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, can_record, device_of, record_source
 from nokv.objects.cache.disk import CacheSettings
 from nokv.wire.address import cannot_listen
 from nokv_fuse.bindings.direct import Binding
@@ -97,7 +96,7 @@ async def run(
             if not read_only:
                 await need_format(fs.core)
             how = with_defaults(how, await fs.core.read_volume())
-            await use_default(fs.core, default_cache)
+            await fs.core.use_default_cache(default_cache)
             await fs.core.object_store()  # or programs would lose what they overwrite
             if not read_only:
                 how = how._replace(has_read_only_keys=await has_read_only_keys(fs.core))

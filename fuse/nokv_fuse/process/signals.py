@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from nokv._signals import heeded
-from nokv.mounts import find_mount, unmount
+from nokv.host.mounts import find_mount, unmount
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.modes import Mount
 from nokv_fuse.process import keeper

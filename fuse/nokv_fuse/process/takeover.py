@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from nokv.client import AsyncClient, ClientConfig, connect
-from nokv.default_cache import is_suitable
 from nokv.errors import Unavailable
+from nokv.host.mounts import Made
 from nokv.monitoring.http import Answer
-from nokv.mounts import Made
+from nokv.objects.cache.default_place import is_suitable
 from nokv.objects.cache.disk import CacheSettings, DiskCache
 from nokv.types.values import At, Caller
 from nokv.wire.secret import TokenFile

@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from nokv import mounts
+from nokv.host import mounts
 
 FOLDERS: Final = (
     ("codex", "CODEX_HOME", "~/.codex", "app-server-control"),

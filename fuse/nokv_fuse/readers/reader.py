@@ -22,9 +22,10 @@ import uvloop
 from msgspec import msgpack
 
 from nokv.concurrency.unused_memory import collect_rarely, free_regularly
-from nokv.default_cache import is_suitable
 from nokv.errors import ObjectMissing
-from nokv.log_lines import line_handler
+from nokv.host.log_lines import line_handler
+from nokv.host.parent_death import set_parent_death_signal
+from nokv.objects.cache.default_place import is_suitable
 from nokv.objects.cache.disk import QUEUE_BYTES, CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
 from nokv.objects.cache.shared_settings import SharedCounts, find_shared
@@ -35,7 +36,6 @@ from nokv.objects.stores.memory import MemoryStore
 from nokv.objects.stores.open import as_reached, open_store
 from nokv.objects.transfer.read import Chunks, PackedBody, Reader, Shared
 from nokv.objects.volume_marker import await_volume
-from nokv.parent_death import set_parent_death_signal
 from nokv.types.values import StoredChunk, StoredExtent
 from nokv_fuse.files.memory import reuse_blocks
 from nokv_fuse.kernel.protocol import encode_reply

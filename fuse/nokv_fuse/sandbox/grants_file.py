@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from nokv.errors import ConfigError, NotPermitted
-from nokv.toml_file import read_toml
+from nokv.settings.toml_file import read_toml
 from nokv_fuse.sandbox.files import is_in, programs, shebang, steps
 from nokv_fuse.sandbox.grants import (
     PARSERS,

@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
-from nokv import mounts
 from nokv.errors import ConfigError, UsageError
+from nokv.host import mounts
 from nokv.wire.address import is_loopback
 from nokv_fuse.process import user_servers
 from nokv_fuse.process.mount_namespace import Program, hint_for_namespaces

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nokv.errors import UsageError
-from nokv.parent_death import set_parent_death_signal
+from nokv.host.parent_death import set_parent_death_signal
 from nokv_fuse.sandbox.grants import Published
 from nokv_fuse.sandbox.proxy import Proxy, connect_first
 

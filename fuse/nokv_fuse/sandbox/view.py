@@ -14,10 +14,10 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final
 
-from nokv import mounts
 from nokv.client import AsyncClient
 from nokv.client.inner import Options, components
 from nokv.errors import NotFound
+from nokv.host import mounts
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.cluster import Requests
 from nokv_fuse.kernel.device import Device

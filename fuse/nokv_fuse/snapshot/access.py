@@ -11,10 +11,10 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from nokv import mounts
 from nokv.client import AsyncClient
 from nokv.client.inner import components
 from nokv.errors import NokvError, Stale, TooManyLinks
+from nokv.host import mounts
 from nokv.types.limits import DEPTH_MAX, GROUPS_MAX
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller
 from nokv.types.views import SnapshotReply

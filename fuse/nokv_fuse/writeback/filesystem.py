@@ -17,7 +17,7 @@ from typing import Final, TypeVar, TypeVarTuple
 from msgspec.structs import replace
 
 from nokv.concurrency.tasks import shielded
-from nokv.mounts import PATH_XATTR
+from nokv.host.mounts import PATH_XATTR
 from nokv.objects.interface import Data
 from nokv.types.values import At
 from nokv_fuse.cluster import ignore_error

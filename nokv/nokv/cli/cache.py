@@ -33,11 +33,10 @@ def add_warm(parser: argparse.ArgumentParser) -> None:
 
 
 def _warm_cache(options: argparse.Namespace) -> int:
-    from nokv.default_cache import use_default
     from nokv.objects.cache.shared_settings import find_shared
 
     cache = None if find_shared() else default_cache_of(options)
-    return with_reader(_warm, lambda fs: use_default(fs.core, cache))(options)
+    return with_reader(_warm, lambda fs: fs.core.use_default_cache(cache))(options)
 
 
 async def _warm(fs: ReadHandle, options: argparse.Namespace) -> int:

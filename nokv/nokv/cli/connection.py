@@ -13,7 +13,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli import deployed, output, paths
 from nokv.cli.arguments import add_cluster
@@ -30,6 +29,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
 )
+from nokv.settings import default_cluster
 
 if TYPE_CHECKING:
     from nokv.client.cluster.core import Core
@@ -329,7 +329,7 @@ def show_waiting(*, always: bool = False) -> None:
     """
     import logging
 
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
 
     warnings = line_handler("nokv: warning: %(message)s")
     warnings.setLevel(logging.WARNING)
@@ -445,7 +445,7 @@ def connect_to(
 
 def default_cache_of(options: argparse.Namespace, hidden: str = "") -> CacheSettings | None:
     """Return `find_default` unless the user has decided. It takes `--cache-size` from `options`."""
-    from nokv.default_cache import find_default, is_default
+    from nokv.objects.cache.default_place import find_default, is_default
 
     if not is_default(options.cache_dir):
         return None

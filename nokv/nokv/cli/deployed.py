@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv import default_cluster
 from nokv.errors import ConfigError, NokvError
-from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
+from nokv.settings import default_cluster
+from nokv.settings.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
 
 NODE_CONFIG: Final = Path("/etc/nokv/node.toml")
 

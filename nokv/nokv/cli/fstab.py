@@ -87,7 +87,7 @@ def _is_mounted(addresses: str, directory: str, options: list[str]) -> bool:
 
     mount(8) asks if the source differs from the line's, as in mounts that 0.4.0 has made.
     """
-    from nokv.mounts import find_mount, process_of, real_path
+    from nokv.host.mounts import find_mount, process_of, real_path
 
     path = real_path(directory)
     subdirs = [one.removeprefix("subdir=") for one in options if one.startswith("subdir=")]
@@ -112,7 +112,7 @@ def umount() -> int:
 
     With -f or -l, the kernel unmounts at once, and nothing waits for the mount's process.
     """
-    from nokv.mounts import real_path
+    from nokv.host.mounts import real_path
 
     parser = argparse.ArgumentParser(prog="umount.fuse.nokv")
     parser.add_argument("directory", metavar="DIR")

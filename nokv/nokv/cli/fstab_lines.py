@@ -22,7 +22,7 @@ class Line(NamedTuple):
 
     def field(self, index: int) -> str:
         """Return a field without its escapes."""
-        from nokv.mounts import unescape
+        from nokv.host.mounts import unescape
 
         return os.fsdecode(unescape(os.fsencode(self.fields[index])))
 

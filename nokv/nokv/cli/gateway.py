@@ -16,7 +16,7 @@ from nokv.cli.arguments import add_action, add_flag, add_tls, set_command
 from nokv.cli.connection import connect_to, find_cluster
 from nokv.cli.signals import cancelled_by_signals
 from nokv.errors import TokenRefused, Unavailable, UsageError
-from nokv.user_folders import user_folder
+from nokv.settings.user_folders import user_folder
 
 LISTEN: Final = "127.0.0.1:7120"
 CLIENT_LIMITS: Final = {"cache_bytes": 0, "parallel": 32}
@@ -100,7 +100,7 @@ async def _listen(options: argparse.Namespace) -> None:
     from nokv.gateway.app import Gateway
     from nokv.gateway.credentials import load_key
     from nokv.gateway.namespace.buckets import Buckets
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
     from nokv.serving.asgi import listening
 
     logging.basicConfig(handlers=[line_handler("%(asctime)s %(levelname)s %(message)s")])

@@ -70,7 +70,7 @@ def refresh_mount() -> None:
     With the old size of a file, git would store only a part of it.
     """
     if top := present_mount():
-        from nokv.mounts import REFRESH_XATTR
+        from nokv.host.mounts import REFRESH_XATTR
 
         def ask() -> None:
             with suppress(OSError):
@@ -154,7 +154,7 @@ def find(text: str) -> Place | None:
 
 def _nearest(local: Path, top: Path) -> tuple[Path, bytes]:
     """Return the nearest existing directory at or above a path of a mount, and its PATH_XATTR."""
-    from nokv.mounts import PATH_XATTR
+    from nokv.host.mounts import PATH_XATTR
 
     while local != top:
         with suppress(FileNotFoundError):  # the kernel may still know a removed directory
@@ -169,7 +169,7 @@ def _check_present_directory() -> None:
 
     getcwd(3) then still returns that path, and a command would change the files of its successor.
     """
-    from nokv.mounts import PATH_XATTR
+    from nokv.host.mounts import PATH_XATTR
 
     try:
         os.getxattr(".", PATH_XATTR)
@@ -266,7 +266,7 @@ def path_if_known(local: str) -> str:
 
 def mounts_of(addresses: str) -> list[str]:
     """Return the directories that were mounted with these addresses, without touching them."""
-    from nokv.mounts import mount_table
+    from nokv.host.mounts import mount_table
 
     source = f"nokv:{addresses}"
     return [top for top, one in mount_table().items() if one.source.partition("/")[0] == source]
@@ -274,7 +274,7 @@ def mounts_of(addresses: str) -> list[str]:
 
 async def outwait_mounts(addresses: Collection[str]) -> None:
     """Wait until this machine's mounts of a cluster forget old names. They are not touched."""
-    from nokv.mounts import FILESYSTEM, REMEMBERED_S, mount_table
+    from nokv.host.mounts import FILESYSTEM, REMEMBERED_S, mount_table
 
     with suppress(OSError):  # not Linux
         sources = [one.source for one in mount_table().values() if one.filesystem == FILESYSTEM]
@@ -290,7 +290,7 @@ def _addresses_in(source: str) -> str:
 
 def _mount_of(local: Path) -> _Mount:
     """Return our mount that has a path."""
-    from nokv.mounts import FILESYSTEM, mount_table
+    from nokv.host.mounts import FILESYSTEM, mount_table
 
     try:
         table = mount_table()

@@ -44,7 +44,7 @@ async def _serve(options: argparse.Namespace) -> int:
 
     from nokv.cache_server.nginx import Settings, find_nginx
     from nokv.cache_server.serve import serve
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
     from nokv.objects.retry import Outcomes
     from nokv.objects.stores.open import as_reached, open_store
     from nokv.objects.volume_marker import await_volume

@@ -17,10 +17,10 @@ from nokv.client.cluster.token_renewal import Renewal
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath, Components, components
 from nokv.client.unawaited import Unawaited
-from nokv.default_cluster import find_running
 from nokv.errors import NotSupported, TokenRefused
 from nokv.objects.cache.disk import CacheSettings, find_cache
 from nokv.objects.interface import ObjectStore
+from nokv.settings.default_cluster import find_running
 from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.values import Caller
 from nokv.wire.clients import with_id

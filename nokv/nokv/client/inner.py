@@ -89,6 +89,7 @@ from nokv.client.versions.snapshots import Snapshots, stat_below
 from nokv.client.watch import Watch
 
 # Reviews.
+from nokv.client.files.watchers import merging, replacing
 from nokv.client.versions.merging.expectations import DIGITS
 from nokv.client.versions.merging.results import GitRepository
 from nokv.client.versions.review.lines import Hunk, hunks, split_lines, unified_hunks

@@ -14,14 +14,13 @@ from starlette.responses import Response
 
 from nokv import errors
 from nokv.client import AsyncClient, LogEntry
-from nokv.client.inner import GitRepository, Ordered, Tree, base_tree, is_in_repository
+from nokv.client.inner import GitRepository, Ordered, Tree, base_tree, is_in_repository, merging
 from nokv.concurrency.tasks import in_parallel
 from nokv.console.cards import Cards, Side
 from nokv.console.changes import PAGE, arranged, page_of
 from nokv.console.plans import Merge, Plan, choices_of, plan_of
 from nokv.console.versions import merge_in_log
 from nokv.console.visits import Visit, go, query_of, url, user
-from nokv.watchers import merging
 
 LISTED: Final = 50
 """Copies on a page of the list."""

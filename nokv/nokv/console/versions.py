@@ -9,13 +9,12 @@ from starlette.responses import Response
 
 from nokv.agent.citations import Citation
 from nokv.client import AsyncClient, Difference, Listed, LogEntry, Outcome, RecentWrites, Restore
-from nokv.client.inner import Listing, replaced_by_link
+from nokv.client.inner import Listing, replaced_by_link, replacing
 from nokv.console.cards import Cards, Side, digest
 from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
 from nokv.errors import NotFound
 from nokv.types.merges import UNDO_PREFIX
-from nokv.watchers import replacing
 
 PAGE: Final = 100
 

@@ -27,9 +27,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, Unavailable
 from nokv.server.keyring import read_keyring
+from nokv.settings.default_cluster import is_locked
 
 FORMAT: Final = 1
 HOST: Final = "127.0.0.1"

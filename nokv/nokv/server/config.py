@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from nokv.errors import ConfigError, InvalidArgument
-from nokv.toml_file import read_toml
+from nokv.settings.toml_file import read_toml
 from nokv.types import units
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.wire.address import is_loopback, parse_address

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.parent_death import set_parent_death_signal
+from nokv.host.parent_death import set_parent_death_signal
 from nokv.server.config import NodeConfig
 
 CRASHES: Final = frozenset((-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT, -signal.SIGFPE))

@@ -17,7 +17,7 @@ from nokv.client.inner import (
     snapshot_in,
 )
 from nokv.errors import InvalidArgument
-from nokv.mounts import FILESYSTEM, mount_table
+from nokv.host.mounts import FILESYSTEM, mount_table
 
 SCHEME: Final = "nokv://"
 

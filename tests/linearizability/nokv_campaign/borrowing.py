@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nokv.client.cluster.node_routing import parse_cluster
-from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, NokvError
+from nokv.settings.default_cluster import is_locked
 from nokv_campaign import users_bucket, users_cluster
 from nokv_campaign.runs import Options, Run, all_runs
 

@@ -24,7 +24,7 @@ import msgspec
 import nokv
 from nokv.client.fs import AsyncClient
 from nokv.errors import NokvError, Unavailable
-from nokv.parent_death import set_parent_death_signal
+from nokv.host.parent_death import set_parent_death_signal
 from nokv_campaign.environments import of_machine
 from nokv_campaign.explaining import describe, unexplained
 from nokv_campaign.mounts import Mount

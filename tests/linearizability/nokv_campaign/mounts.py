@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from nokv import mounts
-from nokv.default_cache import is_suitable
 from nokv.errors import ConfigError, Unavailable
+from nokv.host import mounts
+from nokv.objects.cache.default_place import is_suitable
 from nokv.objects.cache.disk import DIR_ENV
 
 TIED: Final = ("setpriv", "--pdeathsig", "KILL")

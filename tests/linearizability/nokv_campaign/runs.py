@@ -33,9 +33,9 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError
 from nokv.local.folder import ClusterFolder
+from nokv.settings.default_cluster import is_locked
 from nokv_campaign.disks import NEED_DISKS
 from nokv_campaign.powercut.server import unmount
 from nokv_campaign.record import ERRORS, Error

@@ -8,7 +8,7 @@ import os
 
 from tests.posix.calls.system import as_user, fails, make, opened, read
 
-from nokv.mounts import call
+from nokv.host.mounts import call
 
 pytestmark = as_user
 

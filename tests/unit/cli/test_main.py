@@ -17,11 +17,11 @@ from nokv.cli.admin.up_down import parse_store
 from nokv.cli.exit_codes import EXIT_BROKEN_PIPE, EXIT_INTERRUPTED
 from nokv.cli.main import COMMANDS, GROUPS, main, parser_of
 from nokv.client.cluster import node_routing
-from nokv.default_cluster import default_folder
 from nokv.local.folder import ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports
 from nokv.server.config import load
 from nokv.server.datadir import lock, read_identity
+from nokv.settings.default_cluster import default_folder
 
 CLIENT_COMMANDS = ["ls", "stat /a", "tree", "du", "cat /a", "get /a b", "put - /a", "mkdir /a"]
 CLIENT_COMMANDS += ["rm /a", "mv /a /b", "ln /a /b", "chmod 644 /a", "publish . /a", "status"]

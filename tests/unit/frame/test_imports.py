@@ -17,60 +17,44 @@ from nokv._guard import EXTRAS
 VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging", "nokv.progress", "nokv.times"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
+    "nokv._moved": set(),
     "nokv._signals": set(),
     "nokv.concurrency": {"nokv.errors"},
     "nokv.paging": set(),
-    "nokv.parent_death": set(),
-    "nokv.log_lines": {"nokv.types"},
     "nokv.progress": set(),
     "nokv.times": {"nokv.types"},
     "nokv.types": set(),
-    "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},
-    "nokv.toml_file": {"nokv.errors"},
-    "nokv.user_folders": {"nokv.errors"},
-    # The cluster of `nokv up`, for whoever looks for it: SDK and command line.
-    "nokv.default_cluster": {"nokv.errors", "nokv.user_folders"},
+    "nokv.host": {"nokv.errors", "nokv.types"},
+    "nokv.settings": {"nokv.errors"},
     "nokv.wire": VOCABULARY,
     # The log holds encoded commands, so the state machine decodes; the encoding is pure too.
     "nokv.state": VOCABULARY | {"nokv.wire"},
     "nokv.kv": VOCABULARY | {"nokv.state"},
-    "nokv.objects": VOCABULARY | {"nokv.concurrency", "nokv.variables"},
+    "nokv.objects": VOCABULARY | {"nokv.concurrency", "nokv.host", "nokv.settings"},
     "nokv.client": VOCABULARY
-    | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster", "nokv.mounts"},
+    | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.settings", "nokv.host"},
     # The package itself: the names of the client, for `nokv.connect`.
-    "nokv": VOCABULARY | {"nokv.client"},
+    "nokv": VOCABULARY | {"nokv._moved", "nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client", "nokv.concurrency"},
     "nokv.agent": VOCABULARY
-    | {"nokv", "nokv.client", "nokv.concurrency", "nokv.serving", "nokv.user_folders"},
-    "nokv.console": VOCABULARY
-    | {"nokv.watchers", "nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
+    | {"nokv", "nokv.client", "nokv.concurrency", "nokv.serving", "nokv.settings"},
+    "nokv.console": VOCABULARY | {"nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
     "nokv.gateway": VOCABULARY
     | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.concurrency", "nokv.monitoring"}
     | {"nokv.serving"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
-    "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client", "nokv.mounts"},
+    "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client", "nokv.host"},
     "nokv.cache_server": VOCABULARY
     | {"nokv.concurrency", "nokv.wire", "nokv.objects", "nokv.monitoring"},
     "nokv.monitoring": {"nokv.wire"},
-    # The mount table of this machine, for the command line, the mount, and the SDK's calls of git.
-    "nokv.mounts": {"nokv.errors"},
-    "nokv.watchers": {"nokv.client", "nokv.errors", "nokv.mounts"},
-    "nokv.default_cache": {"nokv.client", "nokv.mounts", "nokv.objects", "nokv.user_folders"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
-    | {
-        "nokv.concurrency",
-        "nokv.default_cache",
-        "nokv.log_lines",
-        "nokv.mounts",
-        "nokv.parent_death",
-        "nokv.toml_file",
-    },
+    | {"nokv.concurrency", "nokv.host", "nokv.settings"},
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
-    | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
-    | {"nokv.concurrency", "nokv.variables"},
+    | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.host", "nokv.admin"}
+    | {"nokv.concurrency", "nokv.settings"},
     # Made and managed from outside the nodes; the image format is the store's.
     "nokv.backup": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"},
@@ -80,14 +64,14 @@ ARROWS: dict[str, set[str]] = {
     "nokv.server": VOCABULARY
     | {"nokv._guard", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
     | {"nokv._signals", "nokv.concurrency", "nokv_replication", "nokv.backup", "nokv.monitoring"}
-    | {"nokv.parent_death", "nokv.toml_file"},
+    | {"nokv.host", "nokv.settings"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.concurrency", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
     | {"nokv_replication", "nokv.backup", "nokv.server"},
     # Node processes on one machine, for `nokv up` and for tests.
     "nokv.local": VOCABULARY
-    | {"nokv.default_cluster", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
+    | {"nokv.settings", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
 }
 # These start programs and tie parts together. The command line does so inside functions only.
 COMMANDS = {"nokv.cli", "nokv_csi.commands"}
@@ -95,7 +79,7 @@ TIES = {"nokv.__main__", "nokv.testing", "nokv_campaign", *COMMANDS}
 EAGER_IN_CLI = {
     *COMMANDS,
     *("nokv._guard", "nokv._signals", "nokv.errors", "nokv.progress", "nokv.types"),
-    *("nokv.default_cluster", "nokv.user_folders", "nokv.variables"),
+    "nokv.settings",
 }
 
 SERVER_PACKAGES = {

@@ -53,6 +53,13 @@ def test_the_released_interface_is_there(state_format: int) -> None:
     assert not changes_since(state_format, of_torch=False)
 
 
+def test_the_released_modules_of_the_top_level_are_there() -> None:
+    names = "default_cache default_cluster errors mounts paging parent_death progress times"
+    for name in f"{names} toml_file user_folders variables watchers".split():
+        module = importlib.import_module(f"nokv.{name}")
+        assert getattr(nokv, name) is module is importlib.import_module(module.__name__)
+
+
 def changes_since(state_format: int, *, of_torch: bool) -> list[str]:
     """Return what would break a released program, in `nokv.torch` or in everything else."""
     changes, path = [], FIXTURES / f"interface-format-{state_format}.txt"

@@ -15,7 +15,7 @@ from nokv.errors import (
 )
 from nokv.objects.azure.settings import account_of
 from nokv.objects.stores.azure import AzureStore
-from nokv.variables import AZURE_VARIABLES
+from nokv.settings.variables import AZURE_VARIABLES
 
 
 @pytest.fixture(autouse=True)

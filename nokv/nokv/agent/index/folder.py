@@ -13,7 +13,7 @@ from nokv.agent.index.fields.formats import Rules, check_rules
 from nokv.agent.index.index import delete
 from nokv.client.inner import Components, Core
 from nokv.errors import ConfigError, InvalidArgument
-from nokv.user_folders import user_folder
+from nokv.settings.user_folders import user_folder
 
 UNUSED_S: Final = 30 * 86_400
 """An index that was not used for so long is deleted."""

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from nokv.errors import AlreadyExists, ConfigError, NotFound
-from nokv.user_folders import user_folder
+from nokv.settings.user_folders import user_folder
 
 PREFIX: Final = "nokv_"
 """Lets programs that search for leaked secrets recognise an MCP key."""

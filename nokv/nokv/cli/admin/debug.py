@@ -130,10 +130,10 @@ def _record(options: argparse.Namespace) -> int:
 
 
 def _state(options: argparse.Namespace) -> int:
-    from nokv.default_cluster import is_locked
     from nokv.kv.errors import StoreFailed
     from nokv.kv.lmdb_store import open_reader
     from nokv.server.datadir import LOCK_FILE, state_path
+    from nokv.settings.default_cluster import is_locked
     from nokv.state.store.families import Family
 
     families = list(Family)

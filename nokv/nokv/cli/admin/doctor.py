@@ -10,13 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nokv import default_cluster
 from nokv.cli import deployed, output
 from nokv.cli.admin.up_down import add_kms_key, add_store, new_store
 from nokv.cli.arguments import add_cluster, add_flag
 from nokv.cli.connection import admin_secret, cluster_around, node_token, use_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import NokvError, UsageError
+from nokv.settings import default_cluster
 
 if TYPE_CHECKING:
     from nokv.cli.admin.doctor_local import Finding

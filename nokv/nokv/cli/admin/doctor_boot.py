@@ -14,7 +14,7 @@ from typing import Final
 from nokv.cli.admin.doctor_local import Finding
 from nokv.cli.fstab_lines import Line, read_lines
 from nokv.errors import ConfigError, quoted
-from nokv.variables import read_variables
+from nokv.settings.variables import read_variables
 
 ROOT: Final = Path("/")
 UNIT_FOLDERS: Final = ("etc", "run", "usr/local/lib", "usr/lib")
@@ -95,7 +95,7 @@ def _lacks(what: str) -> str:
 
 
 def _missing_options(line: Line, *, has_node: bool) -> list[str]:
-    from nokv.mounts import find_mount, real_path
+    from nokv.host.mounts import find_mount, real_path
 
     mounted = find_mount(real_path(line.field(1))) if sys.platform == "linux" else None
     wanted = {
@@ -125,7 +125,7 @@ def automatic_restarts() -> Iterator[Finding]:
 
 def running_mounts() -> Iterator[Finding]:
     """Check that root can list the mounts of fstab and of the enabled services."""
-    from nokv.mounts import find_mount, real_path
+    from nokv.host.mounts import find_mount, real_path
 
     starts = {line.field(1): f"mount {quoted(line.field(1))}" for line in _fstab()}
     for unit in map(Path, _units("*.wants/nokv-mount@*.service")):

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv._guard import install_hint
 from nokv.cli import output
-from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, NokvError, quoted
+from nokv.settings.default_cluster import is_locked
 
 if TYPE_CHECKING:
     from nokv.server.config import NodeConfig
@@ -74,7 +74,7 @@ def machine() -> Iterator[Finding]:
 
 def mounts() -> Iterator[Finding]:
     """Check whether this user can mount the namespace, and whether updatedb reads all of it."""
-    from nokv.mounts import FILESYSTEM, check, is_shared
+    from nokv.host.mounts import FILESYSTEM, check, is_shared
 
     try:
         check()

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
 from nokv.cli.connection import add_node, find_cluster, found_token, guard_exported_secret
 from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import UsageError
+from nokv.settings import default_cluster
 from nokv.types.display import duration
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.connection import admin_secret, find_cluster
 from nokv.cli.deployed import ignore_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.output import table
+from nokv.settings import default_cluster
 
 if TYPE_CHECKING:
     from nokv.client.cluster.connected import ClientInfo

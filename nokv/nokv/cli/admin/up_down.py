@@ -30,7 +30,6 @@ from nokv.cli.deployed import ignore_certificate
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.mount_paths import mounts_of
-from nokv.default_cluster import default_folder, find, is_locked
 from nokv.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -40,6 +39,7 @@ from nokv.errors import (
     UsageError,
     quoted,
 )
+from nokv.settings.default_cluster import default_folder, find, is_locked
 from nokv.types.shards import SHARDS_MAX
 from nokv.types.streams import NEWEST
 
@@ -763,7 +763,7 @@ def _down(options: argparse.Namespace) -> int:
 
 def _note_cache() -> None:
     """Name the user's disk cache, which remains because other clusters share it."""
-    from nokv.default_cache import find_default, is_default
+    from nokv.objects.cache.default_place import find_default, is_default
     from nokv.objects.cache.disk import find_cache
     from nokv.objects.cache.files_eviction import CacheFolder
 

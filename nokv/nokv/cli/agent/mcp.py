@@ -149,7 +149,7 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
     import logging
 
     from nokv.agent.mcp import keys
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
     from nokv.serving.asgi import listening
     from nokv.serving.token_clients import TokenClients
 

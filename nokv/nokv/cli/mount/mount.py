@@ -35,12 +35,12 @@ from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import new_path
 from nokv.errors import ConfigError, NotFound, Stale, Unavailable, UsageError, quoted
+from nokv.settings.user_folders import home
+from nokv.settings.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
 from nokv.types.values import At, Caller
-from nokv.user_folders import home
-from nokv.variables import AZURE_VARIABLES, KEY_VARIABLES, KEYS_ENV, read_variables
 
 if TYPE_CHECKING:
-    from nokv.mounts import Mounted
+    from nokv.host.mounts import Mounted
     from nokv.wire.secret import TokenFile
 
 HELD_S: Final = 2.0
@@ -261,7 +261,7 @@ def _check_packages(extra: str) -> None:
 
 
 def _set_up_logs() -> None:
-    from nokv.log_lines import line_handler
+    from nokv.host.log_lines import line_handler
 
     show_waiting()
     logging.basicConfig(handlers=[line_handler()])
@@ -271,7 +271,7 @@ def _mount(options: argparse.Namespace) -> int:
     _check_write_back(options)
     _check_readers(options)
     _check_packages("mount" if options.binding == "direct" else "fuse")
-    from nokv.mounts import check, check_absent_names
+    from nokv.host.mounts import check, check_absent_names
     from nokv.wire.address import parse_address
     from nokv_fuse.live.context import VALID_S
     from nokv_fuse.process import event_loop
@@ -349,7 +349,7 @@ def _mount(options: argparse.Namespace) -> int:
 
 
 def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
-    from nokv.mounts import process_of, real_path, reload
+    from nokv.host.mounts import process_of, real_path, reload
 
     defaults = vars(parser.parse_args(["--reload", "DIR"])) | {"directory": options.directory}
     if any(value != getattr(options, name) for name, value in defaults.items()):
@@ -434,7 +434,7 @@ def _free(directory: str) -> str:
     Raises:
         UsageError: it is no directory, or nokv is already mounted there.
     """
-    from nokv.mounts import is_service, process_of, real_path, unmount
+    from nokv.host.mounts import is_service, process_of, real_path, unmount
 
     path = real_path(directory)
     while (found := process_of(path)) is not None:
@@ -469,7 +469,7 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
         ConfigError: the log cannot be written.
         SystemExit: the other process ended, with its exit code. It has printed the reason.
     """
-    from nokv.mounts import find_mount
+    from nokv.host.mounts import find_mount
 
     path = os.path.realpath(log or (home() / LOG_OF_USERS if os.geteuid() else LOG))
     if Path(path).is_relative_to(directory):
@@ -540,7 +540,7 @@ def add_umount(parser: argparse.ArgumentParser) -> None:
 
 
 def _umount(options: argparse.Namespace) -> int:
-    from nokv.mounts import find_mount, process_of, real_path
+    from nokv.host.mounts import find_mount, process_of, real_path
 
     if options.environment is not None:
         _read_environment(options.environment)
@@ -555,7 +555,7 @@ def _umount(options: argparse.Namespace) -> int:
 
 def _end(path: str, process: int) -> None:
     """Unmount a directory, and wait until its process has stored everything."""
-    from nokv.mounts import PATH_XATTR, device_of, find_holder, pidfd_open, seen_here, unmount
+    from nokv.host.mounts import PATH_XATTR, device_of, find_holder, pidfd_open, seen_here, unmount
 
     is_dead, process = not process, process and seen_here(path, process)
     if not is_dead and not process:

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled, size_bytes
 from nokv.cli.connection import find_cluster, read_secret
 from nokv.errors import ConfigError, NokvError, UsageError
+from nokv.settings import default_cluster
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient

@@ -181,7 +181,7 @@ def _restrictions(directory: str) -> int:
     Raises:
         UsageError: the command would get rights that the covered mount denies.
     """
-    from nokv.mounts import MS_NOEXEC, process_of, squash_of
+    from nokv.host.mounts import MS_NOEXEC, process_of, squash_of
 
     if not process_of(directory):
         return 0
@@ -197,7 +197,7 @@ def _restrictions(directory: str) -> int:
 
 def _place(on: str, here: mount_paths.Place | None) -> Place:
     """Return the directory given by `--on`, or the mount that the user is in."""
-    from nokv.mounts import real_path
+    from nokv.host.mounts import real_path
 
     cwd = str(Path.cwd())
     if on:
@@ -219,7 +219,6 @@ def _place(on: str, here: mount_paths.Place | None) -> Place:
 
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
-    from nokv.default_cache import use_default
     from nokv_fuse.settings import limits_of
 
     limits = {"umask": own_umask()}
@@ -228,7 +227,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         connect_to(options, options.timeout, limits=limits) as fs,
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,
     ):
-        await use_default(mount.core, options.default_cache)
+        await mount.core.use_default_cache(options.default_cache)
         await mount.core.object_store()  # or the copy would be of no use
         if options.merge_if_ok and not await fs.core.speaks(MERGE_FORMAT):
             hint = "upgrade all nodes, or use --accept-if-ok"

@@ -132,7 +132,7 @@ async def accept_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Namespace) -> int:
     """Accept a copy and print how to undo it, or why the copy remains."""
-    from nokv.watchers import replacing
+    from nokv.client.files.watchers import replacing
 
     run = await fs.runs.get(name)
     path, settings = path or run.path, await _git_settings(fs, name)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled
 from nokv.cli.mount import run_view
 from nokv.errors import ConfigError, NotPermitted, UsageError
-from nokv.user_folders import user_folder
-from nokv.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
+from nokv.settings import default_cluster
+from nokv.settings.user_folders import user_folder
+from nokv.settings.variables import AZURE_VARIABLES, ENDPOINT_ENV, KEY_VARIABLES, KEYS_ENV
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient
@@ -114,7 +114,7 @@ def _grants_file() -> Path | None:
 
 def _project(options: argparse.Namespace, mounted: str) -> dict[Path, str]:
     """Return the folders that can contain the project's files, and what each one is."""
-    from nokv.mounts import FILESYSTEM, mount_table
+    from nokv.host.mounts import FILESYSTEM, mount_table
 
     others = [path for path, one in mount_table().items() if one.filesystem == FILESYSTEM]
     found = {Path(one): "a mount of NoKV" for one in (mounted, *others)}

@@ -74,7 +74,7 @@ def read(directory: str) -> Stats:
         UsageError: nothing is mounted there.
         Unavailable: the mount's process has died, or does not answer.
     """
-    from nokv.mounts import DIED, FILESYSTEM, STATS_XATTR, mount_table, real_path
+    from nokv.host.mounts import DIED, FILESYSTEM, STATS_XATTR, mount_table, real_path
     from nokv_fuse.stats import Stats
 
     found: list[bytes | OSError] = []

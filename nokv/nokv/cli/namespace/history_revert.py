@@ -217,8 +217,8 @@ def add_revert(parser: argparse.ArgumentParser) -> None:
 
 
 async def _revert(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.files.watchers import replacing
     from nokv.client.versions.links import is_unchanged
-    from nokv.watchers import replacing
 
     async def may_follow(link: str, is_last: bool) -> bool:  # noqa: FBT001 - a MayFollow
         return not options.at or await is_unchanged(fs, fs.at(options.at), link, is_last)

@@ -166,7 +166,7 @@ async def perform(
     `printed` names the cluster for printed commands, and `cure` is the hint for conflicts.
     `merging` takes `on_plan`. Return the exit code.
     """
-    from nokv import watchers
+    from nokv.client.files import watchers
 
     is_shown = mount_paths.is_shown(target)  # afterwards, the present directory may be replaced
     try:

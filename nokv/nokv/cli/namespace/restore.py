@@ -60,8 +60,8 @@ def refuse_root(options: argparse.Namespace, path: str) -> None:
 
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.files.watchers import replacing
     from nokv.client.restoring.listing import Listing
-    from nokv.watchers import replacing
 
     wall_ns = await _resolve(fs, options)
     paths, failures, changed, skipped = options.paths, Failures(), Listing(), Listing()

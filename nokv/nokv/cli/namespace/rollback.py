@@ -83,9 +83,9 @@ def _run_rollback(options: argparse.Namespace) -> int:
 
 
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.files.watchers import replacing
     from nokv.client.trees.walk import look_up
     from nokv.client.versions.clones_workspaces import view_at
-    from nokv.watchers import replacing
 
     keep_s = options.ttl / 1e9
     refuse_root(options, options.path)

@@ -107,8 +107,8 @@ def _contents(row: TrashRow) -> str:
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.entries import is_same
+    from nokv.client.files.watchers import replacing
     from nokv.client.shell import globs, trash
-    from nokv.watchers import replacing
 
     rows = await fs.trash.list()
     newest = {row.path_text: row for row in sorted(rows, key=lambda row: row.trash)}

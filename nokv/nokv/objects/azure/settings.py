@@ -10,7 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from nokv.errors import InvalidArgument
-from nokv.variables import AZURE_KEYS, AZURE_SIGNATURES, AZURE_STRING, KEYS_ENV, read_variables
+from nokv.settings.variables import (
+    AZURE_KEYS,
+    AZURE_SIGNATURES,
+    AZURE_STRING,
+    KEYS_ENV,
+    read_variables,
+)
 
 _ACCOUNT: Final = "([a-z0-9]{3,24})"
 _ENDPOINT: Final = re.compile(

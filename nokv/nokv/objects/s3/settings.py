@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from nokv.errors import ObjectStoreDenied, ObjectStoreError
 from nokv.objects.s3.errors import EXPIRED_CODES, Answer
-from nokv.variables import KEY_VARIABLES, KEYS_ENV, read_variables
+from nokv.settings.variables import KEY_VARIABLES, KEYS_ENV, read_variables
 
 if TYPE_CHECKING:
     from obstore.store import S3Credential

@@ -45,7 +45,7 @@ from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT
 from nokv.objects.stores.memory import exact_range
 from nokv.objects.stores.paging import Listings, info_of
 from nokv.objects.stores.single_deletions import delete_each
-from nokv.variables import AZURE_VARIABLES
+from nokv.settings.variables import AZURE_VARIABLES
 
 if TYPE_CHECKING:
     from nokv.objects.s3.presigned_client import HttpClient

@@ -12,8 +12,8 @@ from nokv.objects.interface import AskVolume
 from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
+from nokv.settings.variables import ENDPOINT_ENV
 from nokv.types.reads import VolumeReply
-from nokv.variables import ENDPOINT_ENV
 
 if TYPE_CHECKING:
     from nokv.objects.stores.azure import AzureStore

@@ -12,7 +12,7 @@ from typing import Final
 from zlib import crc32
 
 from nokv.errors import NotFound
-from nokv.mounts import STATS_XATTR
+from nokv.host.mounts import STATS_XATTR
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.files import below
 from nokv_campaign.workloads.workload import Step, Workload

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from nokv.errors import AlreadyExists, NokvError, ObjectStoreError, OutcomeUnknown, SessionExpired
-from nokv.mounts import STATS_XATTR
+from nokv.host.mounts import STATS_XATTR
 from nokv_campaign import histories
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.workloads import losses

@@ -24,8 +24,7 @@ import nokv_fuse.kernel.callers
 import nokv_fuse.live.attributes
 from nokv.client.fs import AsyncClient
 from nokv.client.inner import Options, components
-from nokv.default_cache import use_default
-from nokv.objects.cache import disk
+from nokv.objects.cache import default_place, disk
 from nokv.objects.cache.files_eviction import CacheFolder
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
@@ -82,7 +81,7 @@ class Machine:
         self.fs = AsyncClient(core, core.options)
         how = with_token(how, core.caller)._replace(is_private=False)
         how = with_defaults(how, await core.read_volume())
-        await use_default(core, disk.CacheSettings(str(cache), None))
+        await core.use_default_cache(disk.CacheSettings(str(cache), None))
         await core.object_store()
         top = await find_top(Requests(core, Options(how.wait_s)), components(how.subdir))
         if how.write_back:
@@ -123,7 +122,7 @@ def simulate_system(loop: Loop, rng: random.Random) -> None:
     nokv_fuse.kernel.callers.groups = lambda _: ()
     nokv_fuse.bindings.direct.is_killed = lambda _: False
     nokv_fuse.live.attributes.uses_descriptor = lambda pid, _: THREADS[pid].has_descriptor
-    nokv.default_cache.is_suitable = lambda _: True
+    default_place.is_suitable = lambda _: True
     in_memory = rng.choice((0.0, 0.9))
 
     def read_at_once(folder: CacheFolder, name: str, offset: int, length: int) -> bytes | None:

@@ -12,7 +12,7 @@ from tests.unit.frame import source
 
 from nokv.admin import certs
 from nokv.cli.admin import doctor_boot
-from nokv.mounts import Mounted
+from nokv.host.mounts import Mounted
 
 UNITS = "etc/systemd/system"
 OLD_UNIT = "[Unit]\nAfter=network-online.target\n# Before=remote-fs.target\n[Service]\n"
@@ -67,7 +67,7 @@ def test_a_local_node_and_a_running_old_mount_need_more(put, monkeypatch):
     put(f"{UNITS}/nokv.service", "[Unit]\n")
     for alias, more in ("a:1", ""), ("", ",x-systemd.after=network-online.target"):
         mounted = Mounted("0:9", "fuse.nokv", "nokv:a:1/w", written=(1, 1), alias=alias)
-        monkeypatch.setattr("nokv.mounts.find_mount", {"/m": mounted}.get)
+        monkeypatch.setattr("nokv.host.mounts.find_mount", {"/m": mounted}.get)
         assert next(doctor_boot.order()).advice.endswith(f"write-back,{AFTER}{more}")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.errors import ConfigError
-from nokv.mounts import check_absent_names
+from nokv.host.mounts import check_absent_names
 from nokv_fuse.kernel.device import WANTED, offered_by
 from nokv_fuse.kernel.protocol import Init, InitFlag
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv import mounts
+from nokv.host import mounts
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from nokv import mounts
 from nokv.errors import ConfigError
+from nokv.host import mounts
 from nokv_fuse.process import mount_namespace
 
 

@@ -13,7 +13,7 @@ from tests.unit.fuse.live.test_open_create import USER, run
 
 from nokv.client import AsyncClient
 from nokv.errors import AlreadyExists, NoAttribute, NotFound, PermissionDenied, Stale
-from nokv.mounts import PATH_XATTR
+from nokv.host.mounts import PATH_XATTR
 from nokv.types.locks import LockKind
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes, Lock

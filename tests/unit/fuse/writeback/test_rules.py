@@ -19,7 +19,7 @@ from tests.unit.rules import Rule
 
 from nokv.client import AsyncClient
 from nokv.errors import Delegated, ObjectStoreDenied
-from nokv.mounts import PATH_XATTR
+from nokv.host.mounts import PATH_XATTR
 from nokv.types.commands import Replay
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
 from nokv.types.locks import LockKind

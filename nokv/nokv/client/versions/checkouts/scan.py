@@ -10,7 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from nokv.default_cluster import default_folder
 from nokv.errors import (
     InvalidArgument,
     NotPermitted,
@@ -20,6 +19,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.progress import report_step
+from nokv.settings.default_cluster import default_folder
 from nokv.types import display
 
 BYTES_MAX: Final = 5 * 1024**3

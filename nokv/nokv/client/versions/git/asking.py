@@ -76,7 +76,7 @@ def local_tree(core: Core, path: str) -> Path | None:
 
 
 def _mounted(core: Core, path: Path) -> list[Path]:
-    from nokv.mounts import FILESYSTEM, mount_table
+    from nokv.host.mounts import FILESYSTEM, mount_table
 
     ours, here = {node.address for node in core.router.nodes}, Path.cwd()
     places: list[Path] = []

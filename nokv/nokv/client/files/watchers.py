@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nokv.errors import NokvError
-from nokv.mounts import FILESYSTEM, REFRESH_XATTR, REMEMBERED_S, mount_table
+from nokv.host.mounts import FILESYSTEM, REFRESH_XATTR, REMEMBERED_S, mount_table
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, Difference, MergeResult

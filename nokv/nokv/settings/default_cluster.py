@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nokv.errors import ConfigError, Unavailable, quoted
-from nokv.user_folders import user_folder
+from nokv.settings.user_folders import user_folder
 
 
 class DefaultCluster(NamedTuple):

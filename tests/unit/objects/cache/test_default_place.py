@@ -13,17 +13,16 @@ from msgspec.structs import replace
 from tests.unit.client.loopback import client
 from tests.unit.objects.cache.in_memory import keep_in_memory
 
-from nokv import default_cache
-from nokv.default_cache import find_default, is_default, is_suitable, use_default
-from nokv.mounts import Mounted
-from nokv.objects.cache import disk
+from nokv.host.mounts import Mounted
+from nokv.objects.cache import default_place, disk
+from nokv.objects.cache.default_place import find_default, is_default, is_suitable
 from nokv.types.limits import BLOCK_BYTES
 
 
 @pytest.fixture(autouse=True)
 def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Mounted]:
     found = {"/": Mounted("8:1", "ext4", "/dev/sda1")}
-    monkeypatch.setattr(default_cache, "mount_table", lambda: found)
+    monkeypatch.setattr(default_place, "mount_table", lambda: found)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     return found
@@ -63,7 +62,7 @@ def test_the_volume_decides(setting: dict[str, object]) -> None:
         async with client(1) as (_, fs):
             volume = replace(await fs.core.read_volume(), **setting)
             fs.core.read_volume = AsyncMock(return_value=volume)
-            await use_default(fs.core, find_default(None))
+            await fs.core.use_default_cache(find_default(None))
             assert (fs.core.storage.disk is None) == bool(setting)
 
     asyncio.run(test())
@@ -91,7 +90,7 @@ def test_it_keeps_the_small_files_that_its_client_writes(monkeypatch) -> None:
     async def test() -> None:
         async with client(1) as (_, fs):
             fs.core.config = dataclasses.replace(fs.core.config, cache_writes=True)
-            await use_default(fs.core, find_default(None))
+            await fs.core.use_default_cache(find_default(None))
             cache = fs.core.storage.disk
             for size in 50_000, BLOCK_BYTES, BLOCK_BYTES + 1:
                 await fs.write_bytes(f"/{size}", b"x" * size)

@@ -2,7 +2,7 @@
 
 import logging
 
-from nokv.log_lines import line_handler
+from nokv.host.log_lines import line_handler
 
 
 def test_a_name_adds_no_line_and_no_escape(capsys):

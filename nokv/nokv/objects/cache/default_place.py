@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from nokv.mounts import mount_table
-from nokv.objects.cache.disk import DIR_ENV, CacheSettings, DiskCache, find_cache
-from nokv.user_folders import user_folder
-
-if TYPE_CHECKING:
-    from nokv.client.cluster.core import Core
+from nokv.host.mounts import mount_table
+from nokv.objects.cache.disk import DIR_ENV, CacheSettings, find_cache
+from nokv.settings.user_folders import user_folder
 
 DISK_FILESYSTEMS: Final = {"bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "xfs", "zfs"}
 """A container's overlay is missing, because it does not show what lies below it."""
@@ -61,12 +58,3 @@ def _is_on_disk(path: Path) -> bool:
                 OTHER_DEVICES
             )
     return False
-
-
-async def use_default(core: Core, settings: CacheSettings | None) -> None:
-    """Give a client this cache if its volume allows that. Call it before the store is used."""
-    if settings is None:
-        return
-    volume = await core.read_volume()
-    if volume.mount_caches and not volume.kms_key:
-        core.storage.disk = DiskCache(settings, is_suitable)

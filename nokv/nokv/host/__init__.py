@@ -1,0 +1,1 @@
+"""What NoKV uses of the machine that it runs on: mounts, processes and the terminal."""

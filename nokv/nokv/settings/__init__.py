@@ -1,0 +1,1 @@
+"""Where a user's settings come from: folders, variables, files and the cluster of `nokv up`."""
