@@ -26,6 +26,7 @@ from typing import Final
 
 from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NoSpace
 from nokv.objects.cache import refusals
+from nokv.objects.cache.resident_files import ResidentFiles
 from nokv.objects.interface import Data
 from nokv.objects.layout import BLOCKS_PREFIX, DIGEST_BYTES, sums_of
 
@@ -57,10 +58,6 @@ _ENTRY: Final = re.compile(
     r"([0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}|foreign-[0-9a-f]{32})(-[0-9a-f]+)?"
 )
 _FLAGS: Final = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK | getattr(os, "O_NOATIME", 0)
-_NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
-
-_OPENAT2: Final = 437
-_RESOLVE_CACHED: Final = 0x20
 
 
 @dataclass(slots=True)
@@ -107,7 +104,7 @@ class CacheFolder:
         self._stuck = 0, 0.0
         """The time stamp of `room` while another process has its lock, and since when it has."""
         self._files_seen = 0
-        self._open_cached: Callable[[int, bytes], int] | None = None
+        self._resident: ResidentFiles | None = None
         """Set once this filesystem has answered a read that must not wait."""
 
     def _entry(self, name: str) -> str:
@@ -122,19 +119,16 @@ class CacheFolder:
 
         Return no bytes, instead of None, if the kernel has probably begun to read them.
         """
-        if self._open_cached is None or not self._is_trusted:
+        if self._resident is None or not self._is_trusted:
             return None
-        fd = self._open_cached(self._fd, self._entry(name).encode())
+        fd = self._resident.open(self._fd, self._entry(name).encode())
         if fd < 0:
             return None
         try:
             status = os.fstat(fd)
             if _is_touch_due(status) or status.st_size < offset + length:
                 return None
-            data = bytearray(length)
-            return data if os.preadv(fd, [data], offset, _NOWAIT) == length else b""
-        except BlockingIOError:
-            return b""
+            return self._resident.read(fd, offset, length) or b""
         except OSError:
             return None
         finally:
@@ -152,10 +146,11 @@ class CacheFolder:
             with suppress(OSError):
                 if touch or _is_touch_due(os.fstat(fd)):
                     _touch(fd)
-            if sys.platform == "linux" and _NOWAIT and self._open_cached is None:
-                with suppress(OSError, ImportError):
-                    if os.preadv(fd, [bytearray(1)], offset, _NOWAIT):
-                        self._open_cached = _cached_opener()
+            if sys.platform == "linux" and self._resident is None:
+                with suppress(OSError, AttributeError, ImportError):
+                    resident = ResidentFiles(os.O_RDONLY | _FLAGS)
+                    if resident.read(fd, offset, 1):
+                        self._resident = resident
             return data
         return None
 
@@ -409,19 +404,6 @@ class CacheFolder:
 def on_disk(n_bytes: int) -> int:
     """Return the space that this many bytes take."""
     return n_bytes + -n_bytes % PAGE_BYTES
-
-
-def _cached_opener() -> Callable[[int, bytes], int]:
-    """Return a function that opens a name in a folder, or returns -1 instead of waiting."""
-    import ctypes
-
-    how = struct.pack("3Q", os.O_RDONLY | _FLAGS, 0, _RESOLVE_CACHED)
-    call, number, size = (
-        ctypes.PyDLL(None).syscall,
-        ctypes.c_long(_OPENAT2),
-        ctypes.c_size_t(len(how)),
-    )
-    return lambda folder, entry: call(number, folder, entry, how, size)
 
 
 def _flaw(folder: os.stat_result) -> str:

@@ -28,6 +28,7 @@ from tests.unit.objects.faults import FaultyStore
 
 from nokv.errors import ConfigError, DeadlineExceeded, NoSpace
 from nokv.objects.cache import disk, files_eviction, refusals
+from nokv.objects.cache.default_place import is_suitable
 from nokv.objects.cache.disk import CacheSettings, DiskCache, find_cache
 from nokv.objects.cache.files_eviction import KEEP_S, CacheFolder
 from nokv.objects.layout import sums_of
@@ -583,8 +584,8 @@ def test_a_hit_in_memory_needs_no_thread(world: World) -> None:
         async with world.client() as reader:
             await world.read(reader, every)
             await world.read(reader, every)
-            if cache_of(reader).folder.read_at_once(reader.name(world.objects[0][0]), 0, 1) is None:
-                pytest.skip("this system has no reads that never wait")
+            if not is_suitable(cache_of(reader).folder.path):
+                pytest.skip("this filesystem may have no reads that never wait")
             with world.hanging("read") as calls:
                 assert (await world.read(reader, every), calls) == (0, [])
 
