@@ -16,7 +16,14 @@ from typing import Any
 import pytest
 from tests import waiting
 from tests.cluster.builds import create_cluster, released_before, unpack_released
-from tests.fixtures import data_directory, features, features_22, features_25, features_30
+from tests.fixtures import (
+    data_directory,
+    features,
+    features_22,
+    features_25,
+    features_30,
+    features_34,
+)
 
 from nokv import connect_sync
 from nokv.admin.restore import restore
@@ -305,6 +312,8 @@ def test_features_are_in_use_during_an_upgrade(released: int, s3: S3Server, tmp_
             scripts.append((features_25.__file__, cluster.folder.path, f"{top}-25"))
         if released >= features_30.FORMAT:
             scripts.append((features_30.__file__, cluster.folder.path, f"{top}-30"))
+        if released >= features_34.FORMAT:
+            scripts.append((features_34.__file__, cluster.folder.path, f"{top}-34"))
         environ = os.environ | builds[build]
         for script in scripts:
             subprocess.run([sys.executable, *script], env=environ, check=True, timeout=DEADLINE_S)
@@ -389,6 +398,8 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
                 await features_25.go_on(fs, admin, data_directory.FEATURES_25)
                 if data_directory.FEATURES_30 in text["entries"]:
                     await features_30.go_on(fs, data_directory.FEATURES_30)
+                if data_directory.FEATURES_34 in text["entries"]:
+                    await features_34.go_on(fs, data_directory.FEATURES_34)
         return found
 
     with data_directory.imported_bucket(s3), node_of(kept, tmp_path) as (cluster, text, store):
