@@ -72,9 +72,9 @@ BUGS: dict[str, Edit] = {
     # Caches
     "a late listing overwrites newer names in the cache": Edit(
         "https://github.com/GoogleCloudPlatform/gcsfuse/pull/4383",
-        DelegatedRequests._load,
-        "one.name, one, first)",
-        "one.name, one, held.tick)",
+        DelegatedRequests._load_names,
+        "entry.name, entry, sent)",
+        "entry.name, entry, held.tick)",
     ),
     "an open leaves old attributes in the kernel": Edit(
         "https://github.com/juicedata/juicefs/issues/6323",
