@@ -34,6 +34,8 @@ CYCLING = {
 def _processes(name: str, pid: int):
     """Yield the names and ids of a process and its descendants."""
     yield name, pid
+    if name.endswith(" shard"):  # its only children are scans, which end after a moment
+        return
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         role = Path(f"/proc/{child}/cmdline").read_text().partition("\0nokv.server.launch\0")[2]
         role = role.strip("\0").removeprefix("nokv.server.")
