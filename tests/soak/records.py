@@ -38,8 +38,9 @@ class Bound(NamedTuple):
 
 
 FIXED = {
-    # The tombstone, its nonce, a range of published uploads and the last results.
-    "ended sessions": Bound(5, TOMBSTONE_NS),
+    # The tombstone, its nonce, its client, a range of published uploads and the last results.
+    # The few that expired with locks also have a row for those.
+    "ended sessions": Bound(6, TOMBSTONE_NS),
     # The token, its name, its end, and the version from which it may read the history.
     "ended tokens": Bound(4, TOKEN_KEEP_NS),
     # An empty workspace, and the pins that backups and readers have on it.
@@ -111,6 +112,8 @@ class Census:
             case "dentry" | "meta graft" if key[16:] in self._names:
                 return WORKSPACES
             case "session record" | "session result" | "session uploads":
+                name, owner = SESSIONS, _number(key)
+            case "meta client" | "meta lost-locks":
                 name, owner = SESSIONS, _number(key)
             case "session nonce":
                 name, owner = SESSIONS, _number(value)

@@ -32,14 +32,17 @@ CYCLING = {
 
 
 def _processes(name: str, pid: int):
-    """Yield the names and ids of a process and its descendants."""
+    """Yield the names and ids of a process, and of the children of a node or a mount's keeper.
+
+    All other processes end after a moment, such as a shard's scan or the console's git.
+    """
     yield name, pid
-    if name.endswith(" shard"):  # its only children are scans, which end after a moment
+    if not name.startswith("node ") and not name.endswith(" mount"):
         return
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         role = Path(f"/proc/{child}/cmdline").read_text().partition("\0nokv.server.launch\0")[2]
         role = role.strip("\0").removeprefix("nokv.server.")
-        yield from _processes(f"{name} {role or 'child'}", int(child))
+        yield f"{name} {role or 'child'}", int(child)
 
 
 def _sizes(folder: Path) -> dict[Path, int]:
@@ -85,6 +88,7 @@ class Sampler:
         for pid, name in pids.items():
             lines = Path(f"/proc/{pid}/status").read_text().splitlines()
             status = {line.split()[0]: line.split()[1:] for line in lines}
+            assert status["State:"][0] != "Z", f"{name} has ended"
             # The kernel may evict the pages of files at any time, so these do not count.
             for field in ("RssAnon:", "RssShmem:", "VmSwap:"):
                 sample[f"memory: {name}"] += int(status[field][0]) * 1024
