@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -57,12 +57,13 @@ async def prepared(
         await fs.publish("/runs", {name: data for run in runs for name, data in run.files()})
         tools = (await client.list_tools()).tools
         definitions = [tool.model_dump_json(by_alias=True, exclude_none=True) for tool in tools]
-        interfaces: dict[str, Interface] = {
-            "nokv mcp": Tools(client, f"[{','.join(definitions)}]"),
-            "tracker": Tracker(runs),
-            "one table": WideTable(runs),
-        }
-        yield interfaces, right_answers(runs)
+        with closing(Tracker(runs)) as tracker, closing(WideTable(runs)) as table:
+            interfaces: dict[str, Interface] = {
+                "nokv mcp": Tools(client, f"[{','.join(definitions)}]"),
+                "tracker": tracker,
+                "one table": table,
+            }
+            yield interfaces, right_answers(runs)
 
 
 async def ask_all(addresses: str, cache: Path) -> Answers:

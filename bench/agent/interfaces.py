@@ -102,6 +102,10 @@ class Tracker:
         self._db.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY * (action not in READING))
         self._db.set_progress_handler(lambda: 1, STEPS_MAX)
 
+    def close(self) -> None:
+        """Free the database."""
+        self._db.close()
+
     def _fill(self, runs: Sequence[Run]) -> None:
         self._db.executescript(self.tables)
         for run in runs:

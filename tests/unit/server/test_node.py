@@ -550,7 +550,8 @@ async def retried(client: Caller1, seq: int, op: BulkCreate) -> object:
 async def caught_up(leads: RpcConnection, follows: RpcConnection) -> None:
     wanted = (await status_of(leads)).commit_index
     while True:
-        if (await status_of(follows)).applied_index >= wanted:
+        status = await status_of(follows)
+        if status.applied_index >= wanted and not status.not_ready:  # such as its first scan
             return
         await asyncio.sleep(0.05)
 
