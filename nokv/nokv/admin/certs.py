@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from nokv.errors import ConfigError, Forbidden
+from nokv.host.paths import exists
 from nokv.wire.identity import ANY, NAME, Identity, identity_of
 
 CA_DAYS: Final = 3650
@@ -105,7 +106,7 @@ def make_cache(folder: Path, hosts: Sequence[str], days: int = LEAF_DAYS) -> Min
     Caches have their own authority, because clients send tokens to servers of the cluster's.
     """
     names, folder = [_host(host) for host in hosts], folder / "caches"
-    if not (folder / "ca.crt").exists():
+    if not exists(folder / "ca.crt"):
         make_authority(folder, "caches")
     return _sign(folder, "cache", hosts[0], names, [ExtendedKeyUsageOID.SERVER_AUTH], days)
 
@@ -248,7 +249,7 @@ def _write_pair(
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     cert_path, key_path = folder / f"{stem}.crt", folder / f"{stem}.key"
     for path in (cert_path, key_path):
-        if path.exists():
+        if exists(path):
             message = f"{path} already exists"
             raise ConfigError(message, hint="nothing is overwritten: move it away first")
     secret = key.private_bytes(

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from nokv.errors import ConfigError, DataDirectoryError
+from nokv.host.paths import exists
 from nokv.server.config import NodeConfig, check_address, load
 from nokv.server.datadir import (
     CLAIMED_FILE,
@@ -221,7 +222,7 @@ def check_addresses(member: MemberAddress, config: NodeConfig) -> None:
 
 def refuse_initialised(data_dir: Path) -> None:
     """Refuse a directory with an identity or a state, because `init` must not delete data."""
-    if (data_dir / IDENTITY_FILE).exists():
+    if exists(data_dir / IDENTITY_FILE):
         message = f"{data_dir} is initialised already"
         raise DataDirectoryError(
             message, hint="start it with nokv serve, or choose another directory"

@@ -17,6 +17,7 @@ from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.lost_clusters import stated, unadopted
 from nokv.backup.manage import fetch, find, find_in_bucket
 from nokv.errors import BackupGone, ObjectStoreError, UsageError, WrongCluster
+from nokv.host.paths import exists
 from nokv.objects.interface import ObjectStore
 from nokv.objects.s3.bucket_urls import without_bucket
 from nokv.objects.stores.open import Location, open_plain, open_store
@@ -142,7 +143,7 @@ async def restore_named(
         raise UsageError(f"cannot find backup {source}: no store is given", hint=hint)
     location = location or _head_of(source).volume
     store, fetched = open_store(location), Path(config.data_dir, FETCHED_FILE)
-    is_new = not fetched.parent.exists()
+    is_new = not exists(fetched.parent)
     try:
         if survivor is None:
             head = await _describe(store, source, choices)
@@ -198,6 +199,6 @@ def _head_of(source: str) -> Head:
 
 def _file_of(source: str) -> Path:
     path = Path(os.path.expanduser(source.removeprefix("file:")))  # noqa: PTH111 - never raises
-    if not path.exists():
+    if not exists(path):
         raise BackupGone(f"file {path} does not exist")
     return path

@@ -68,6 +68,7 @@ from nokv.errors import (
     UsageError,
     WrongCluster,
 )
+from nokv.host.paths import exists
 from nokv.kv.errors import StoreFailed
 from nokv.kv.image import restore_image
 from nokv.kv.lmdb_store import LmdbKV
@@ -440,7 +441,7 @@ def _cut_short(data_dir: Path) -> NodeFile | None:
         before = msgspec.json.decode((data_dir / RESTORING_FILE).read_bytes(), type=NodeFile)
     except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None
-    if (data_dir / IDENTITY_FILE).exists():
+    if exists(data_dir / IDENTITY_FILE):
         return before
     for state in data_dir.glob("shard-*/state"):
         kv = LmdbKV(state)

@@ -49,6 +49,7 @@ from nokv.errors import (
     TokenRefused,
     UsageError,
 )
+from nokv.host.paths import exists
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import VOLUME_OBJECT
 from nokv.objects.stores.open import open_store
@@ -152,7 +153,7 @@ def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
         raise ConfigError(
             message, hint="correct --store and --endpoint: only a restore moves a volume"
         )
-    if (data_dir / STARTING_FILE).exists():
+    if exists(data_dir / STARTING_FILE):
         (data_dir / FETCHED_FILE).unlink(missing_ok=True)
         (data_dir / STARTING_FILE).unlink()
         datadir.sync_directory(data_dir)
@@ -285,7 +286,7 @@ class _Attempt:
         datadir.make_directory(self._dir)
         locked = datadir.lock(self._dir)
         try:
-            if not (self._dir / RESTORING_FILE).exists():  # `restore` examines that one
+            if not exists(self._dir / RESTORING_FILE):  # `restore` examines that one
                 init.refuse_initialised(self._dir)
             yield
         finally:
@@ -302,7 +303,7 @@ class _Attempt:
                 return made
 
     def _refuse_half_restored(self) -> None:
-        if (self._dir / RESTORING_FILE).exists():
+        if exists(self._dir / RESTORING_FILE):
             message = f"{self._dir} contains an interrupted restore that cannot continue"
             raise DataDirectoryError(message, hint="give the node an empty directory")
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.errors import DataDirectoryError
+from nokv.host.paths import exists
 from nokv.kv.errors import ImageDamaged, StoreDamaged
 from nokv.kv.image import LmdbImageSource, refuse_damage, restore_image, source_pieces
 from nokv.kv.lmdb_store import open_reader
@@ -88,7 +89,7 @@ class SurvivingReplica:
     def _open_state(self, scratch: Path) -> LmdbImageSource:
         """Open the state through a link, because even a reader writes to LMDB's lock file."""
         data = state_path(self._data_dir, self._shard).absolute() / "data.mdb"
-        if not data.exists():
+        if not exists(data):
             raise ImageDamaged(f"{data} is missing")
         if damage := read_damage(self._data_dir, self._shard).damage:
             refuse_damage(damage)

@@ -1,1 +1,1 @@
-"""What NoKV uses of the machine that it runs on: mounts, processes and the terminal."""
+"""What NoKV uses of the machine that it runs on: mounts, paths, processes and the terminal."""

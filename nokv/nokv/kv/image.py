@@ -20,6 +20,7 @@ import lmdb
 import msgspec
 from xxhash import xxh3_128_intdigest
 
+from nokv.host.paths import exists
 from nokv.kv.digest import DIGEST_BYTES, SCAN_END, TOTAL_MASK, combine, total_of
 from nokv.kv.errors import ImageDamaged, ImageNewer, StoreFailed
 from nokv.kv.lmdb_store import (
@@ -529,7 +530,7 @@ def restore_image(pieces: Iterable[bytes], path: Path) -> ImageInfo:
 
     Raises ImageDamaged, ImageNewer, StoreFailed.
     """
-    if path.exists():
+    if exists(path):
         raise StoreFailed(f"{path} exists")
     sink = LmdbImageSink(path.with_name(path.name + INCOMING_SUFFIX))
     try:

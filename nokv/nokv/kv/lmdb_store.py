@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, NoReturn, Self
 
 import lmdb
 
+from nokv.host.paths import exists
 from nokv.kv import seal
 from nokv.kv.digest import DIGEST_BYTES, TOTAL_MASK, family_digest, weight_of
 from nokv.kv.errors import StoreBusy, StoreDamaged, StoreFailed
@@ -139,7 +140,7 @@ def _free_bytes(path: Path) -> int:
 
 def _check_exists(path: Path) -> None:
     data = path / _DATA_FILE
-    if not data.exists():
+    if not exists(data):
         raise StoreDamaged(f"{path} is not a store: it has no {_DATA_FILE}", errno.ENOENT)
     if not data.stat().st_size:  # otherwise LMDB would create a store here
         raise StoreDamaged(f"{path} is not a store: {_DATA_FILE} is empty", errno.ENOENT)
@@ -298,10 +299,10 @@ def open_reader(path: Path, *, at_rest: bool = False) -> LmdbReader:
     file twice in one process. Set `at_rest` if no process writes the store; then its length is
     checked first. Raises StoreFailed, also if there is no store.
     """
-    _check_exists(path)
     try:
+        _check_exists(path)
         env = open_environment(path, readonly=True)
-    except lmdb.Error as error:
+    except (lmdb.Error, OSError) as error:
         store_failed(f"open {path}", error)
     if at_rest:
         try:
@@ -342,7 +343,7 @@ class LmdbKV:
             sync_directory(path.parent)
             _clean(path)
             opened = _beside(path, _EMPTY_SUFFIX) if is_lost else path
-            if not opened.exists():
+            if not exists(opened):
                 _create(opened)
         except OSError as error:
             store_failed(f"open {path}", error)
@@ -592,11 +593,11 @@ def _clean(path: Path) -> None:
     """Finish or undo an interrupted replacement, and remove an incomplete image."""
     old = _beside(path, _OLD_SUFFIX)
     try:
-        if old.exists() and not path.exists():
+        if exists(old) and not exists(path):
             rename(old, path)
             sync_directory(path.parent)
         for leftover in (old, _beside(path, INCOMING_SUFFIX), _beside(path, _EMPTY_SUFFIX)):
-            if leftover.exists():
+            if exists(leftover):
                 remove_tree(leftover)
     except OSError as error:
         store_failed(f"open {path}", error)

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from nokv.errors import ConfigError, DataDirectoryError, Unavailable
+from nokv.host.paths import exists
 from nokv.server.keyring import read_keyring
 from nokv.settings.default_cluster import is_locked
 
@@ -145,7 +146,7 @@ class ClusterFolder:
     @property
     def present(self) -> list[NodePorts]:
         """The members that have a folder: that of a removed or lost node may be deleted."""
-        return [member for member in self.members if self.node_path(member.node).exists()]
+        return [member for member in self.members if exists(self.node_path(member.node))]
 
     @property
     def first_path(self) -> Path:
@@ -431,7 +432,7 @@ def create(
     from nokv.server.datadir import MemberAddress
 
     path = lasting_path(path)
-    if (path / "cluster.json").exists():
+    if exists(path / "cluster.json"):
         message = f"{path} already contains a cluster"
         raise DataDirectoryError(message, hint="start it with: nokv up")
     store = store or Store()
@@ -440,13 +441,13 @@ def create(
         store = store._replace(bucket=str(path / "store"))
     if store.kind == "local" and store.bucket == str(path / "store"):
         own[path / "store"] = "volume.json"
-        if (path / "store" / "volume.json").exists():
+        if exists(path / "store" / "volume.json"):
             message = f"{path / 'store'} has the file contents of another cluster"
             hint = "use another --dir; or delete it, if no cluster or backup needs it"
             raise DataDirectoryError(message, hint=hint)
     for folder, mark in own.items():  # `nokv down --remove` would delete them
         # Empty directories do not count, because a disk may be mounted for a node's data.
-        if not (folder / mark).exists() and not all(one.is_dir() for one in folder.rglob("*")):
+        if not exists(folder / mark) and not all(one.is_dir() for one in folder.rglob("*")):
             message = f"{folder} has other files, and the cluster needs this name"
             raise DataDirectoryError(message, hint="choose a new directory with --dir")
     path.mkdir(parents=True, exist_ok=True)

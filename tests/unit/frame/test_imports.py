@@ -30,7 +30,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.wire": VOCABULARY,
     # The log holds encoded commands, so the state machine decodes; the encoding is pure too.
     "nokv.state": VOCABULARY | {"nokv.wire"},
-    "nokv.kv": VOCABULARY | {"nokv.state"},
+    "nokv.kv": VOCABULARY | {"nokv.host", "nokv.state"},
     "nokv.objects": VOCABULARY | {"nokv.concurrency", "nokv.host", "nokv.settings"},
     "nokv.client": VOCABULARY
     | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.settings", "nokv.host"},
@@ -68,10 +68,10 @@ ARROWS: dict[str, set[str]] = {
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.concurrency", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
-    | {"nokv_replication", "nokv.backup", "nokv.server"},
+    | {"nokv_replication", "nokv.backup", "nokv.host", "nokv.server"},
     # Node processes on one machine, for `nokv up` and for tests.
     "nokv.local": VOCABULARY
-    | {"nokv.settings", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
+    | {"nokv.host", "nokv.settings", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
 }
 # These start programs and tie parts together. The command line does so inside functions only.
 COMMANDS = {"nokv.cli", "nokv_csi.commands"}

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import io
+import os
 import resource
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -15,7 +17,7 @@ import pytest
 
 from nokv.kv import image, lmdb_store
 from nokv.kv.digest import SCAN_END, combine, digest
-from nokv.kv.errors import ImageDamaged, ImageNewer, StoreFailed
+from nokv.kv.errors import ImageDamaged, ImageNewer, StoreDamaged, StoreFailed
 from nokv.kv.image import (
     PIECE_BYTES_MAX,
     ImageInfo,
@@ -321,6 +323,28 @@ def test_a_crash_at_any_call_of_a_replacement_leaves_old_or_new(
     assert died or found == new
     again.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["other", "state"]
+
+
+@pytest.mark.parametrize("name", ["state", "state.old", "data.mdb"])
+def test_an_error_of_stat_is_no_missing_store(
+    kv: LmdbKV, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    fill(kv, 10)
+    before, real, failures = contents(kv), os.stat, [OSError(errno.EIO, "EIO")]
+    kv.close()
+    (tmp_path / "state").rename(tmp_path / "state.old")  # as in the middle of a replacement
+
+    def failing_once(path, **options):
+        if failures and Path(path).name == name:
+            raise failures.pop()
+        return real(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing_once)
+    with pytest.raises(StoreFailed) as caught:
+        LmdbKV(tmp_path / "state")
+    assert not isinstance(caught.value, StoreDamaged)
+    with closing(LmdbKV(tmp_path / "state")) as again:
+        assert contents(again) == before
 
 
 def test_a_failed_replacement_fails_the_store(

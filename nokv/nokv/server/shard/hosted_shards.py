@@ -19,6 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.errors import DataDirectoryError
+from nokv.host.paths import exists
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import (
     IDENTITY_FILE,
@@ -170,7 +171,7 @@ class Hosting:
     async def _delete(self, shard: int) -> None:
         """Have a shard's process stopped, and then delete the shard's directory."""
         folder = home(self._data_dir, shard)
-        if (folder / IDENTITY_FILE).exists():
+        if exists(folder / IDENTITY_FILE):
             (folder / IDENTITY_FILE).unlink()
             sync_directory(folder)
             self._reports.pop(shard, None)
@@ -193,4 +194,4 @@ def _is_of(folder: Path, member: int) -> bool:
     try:
         return read_identity(folder).node == member
     except DataDirectoryError:
-        return (folder / IDENTITY_FILE).exists()
+        return exists(folder / IDENTITY_FILE)

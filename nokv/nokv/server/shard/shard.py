@@ -32,6 +32,7 @@ from nokv.errors import (
     NotReady,
     SessionExpired,
 )
+from nokv.host.paths import exists
 from nokv.kv.errors import StoreBusy, StoreDamaged
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.config import NodeConfig, reserve_warning
@@ -373,7 +374,7 @@ class Shard:
             common_format=self.membership.common_format,
             disks_full=lambda: self.space.exhausted,
             disks_low=lambda: self.space.low,
-            is_new=(self.home / NEW_VOLUME_FILE).exists(),
+            is_new=exists(self.home / NEW_VOLUME_FILE),
             has_worker=self.config.worker.enabled,
             kms_key="" if self.number else self.identity.cluster.kms_key or "",
         )

@@ -9,6 +9,8 @@ from typing import Final
 from torch import serialization
 from transformers import Trainer
 
+from nokv.host.paths import exists
+
 FILE: Final = "nokv_trained.pth"
 
 
@@ -32,6 +34,6 @@ def save_others(trainer: Trainer, folder: Path) -> None:
 
 def load_others(trainer: Trainer, folder: Path) -> None:
     """Restore these parameters, if a checkpoint has any."""
-    if (folder / FILE).is_file():
+    if exists(folder / FILE):
         for name, saved in serialization.load(folder / FILE, "cpu", weights_only=True).items():
             trainer.model.get_parameter(name).detach().copy_(saved)

@@ -23,6 +23,7 @@ from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerState
 from nokv.client import Draft
 from nokv.client.inner import AnyPath, Client, own_client, step_path
 from nokv.errors import InvalidArgument, NotSupported
+from nokv.host.paths import exists
 from nokv.torch.dataset import restore_datasets
 from nokv.torch.names import run_of
 from nokv.torch.randomness import random_state, set_random_state
@@ -213,7 +214,7 @@ class _Hooks(TrainerCallback):
         if (folder := how["resume_from_checkpoint"]) and how["epoch"] == how["epochs_trained"]:
             if not how["steps_trained_in_current_epoch"]:
                 trainer._load_rng_state(folder)
-            elif (file := Path(folder, self._epoch_file)).is_file():
+            elif exists(file := Path(folder, self._epoch_file)):
                 set_random_state(serialization.load(file, weights_only=True))
         self._epoch_random = random_state()
         run_epoch(**how)
