@@ -211,6 +211,7 @@ async def _check_shards(
         place.mkdir()
         report_step(f"fetching the records and the listing of shard {shard.shard}")
         differing, skipped = await compare(shard)
+        doubted = differing | skipped  # the check should read records that others confirm
         for node, reason in sorted(differing.items()):
             report.add("replica", f"node {node}", reason, shard.shard)
         for node, reason in sorted(skipped.items()):
@@ -228,7 +229,7 @@ async def _check_shards(
                 report,
                 partial(sort_names, folder=place),
             )
-            async with _image(shard, place / "state", differing) as state:
+            async with _image(shard, place / "state", doubted) as state:
                 await check.run(state, deep=deep, repair=repair and not differing)
                 trees = trees_of(state) if shard.shard else []
                 users = await asyncio.to_thread(check.users, state)
@@ -236,7 +237,7 @@ async def _check_shards(
                     importing.append(shard)
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
-                async with _image(shard, place / "later", differing) as state:
+                async with _image(shard, place / "later", doubted) as state:
                     await check.confirm(state)
             await _mark_damaged(shard, check.damaged, known if deep else frozenset())
             for number, finding in enumerate(report.findings):
