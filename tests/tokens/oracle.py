@@ -28,7 +28,7 @@ _INODES = re.compile(r"\binode=(\d+)")
 
 COUNTERS = {
     "StatFsReply": ("files", "bytes"),
-    "SnapshotReply": ("clones", "backups", "alone_bytes"),
+    "SnapshotReply": ("clones", "backups", "alone_bytes", "last_bytes"),
 }
 """The fields that may depend on what lies outside."""
 
