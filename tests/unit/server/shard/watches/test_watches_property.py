@@ -7,13 +7,14 @@ import contextlib
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.unit.server.shard.watches.watching import WINDOW, Client, Node, turns
 from tests.unit.state.shard import at
 
 from nokv.errors import NokvError
 from nokv.types import commands as c
+from nokv.types.events import EventKind
 from nokv.types.values import At
 from nokv.types.views import Clone, Rollback, SnapshotCreate
 from nokv.types.watch import WatchEvent
@@ -66,6 +67,18 @@ def same(events: list[WatchEvent]) -> list[tuple[Any, ...]]:
     ]
 
 
+def until_revived(live: list[WatchEvent], replay: list[WatchEvent]) -> int | None:
+    """Count the events up to the root's removal, if a later rollback has brought it back.
+
+    The live watch may have ended there, while a new one finds the root alive.
+    """
+    for index, event in enumerate(live):
+        if event.kind == EventKind.REMOVE and not event.chain:
+            is_revived = any(one.kind == EventKind.ROLLBACK for one in replay[index:])
+            return index + 1 if is_revived else None
+    return None
+
+
 async def play(steps: list[tuple[Any, ...]]) -> None:
     node = Node()
     shard = node.shard
@@ -107,12 +120,16 @@ async def play(steps: list[tuple[Any, ...]]) -> None:
                     one.streams[1].grant(WINDOW)
                     await turns()
         if 1 in again.streams:
-            assert same(client.told(1)) == same(again.told(1))
+            live, replay = client.told(1), again.told(1)
+            end = until_revived(live, replay)
+            assert same(live[:end]) == same(replay[:end])
             again.streams[1].ended()
 
 
 @pytest.mark.long
 @settings(max_examples=150)
+@example([("remove", "", b"a"), ("mkdir", "", b"a"), ("rollback", "a", "s")])
+@example([("remove", "", b"a"), ("turns", 4), ("mkdir", "", b"a"), ("rollback", "a", "s")])
 @given(st.lists(st.one_of(CHANGE, CHANGE, MOMENT), max_size=30))
 def test_a_live_watch_tells_what_a_replay_tells(steps: list[tuple[Any, ...]]) -> None:
     asyncio.run(play(steps))
