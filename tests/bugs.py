@@ -10,28 +10,34 @@ import contextlib
 import io
 import sys
 import time
-from collections.abc import Collection
 
 import pytest
-from tests.linearizability.test_workloads import BUGS as CAMPAIGN
-from tests.machine.bugs import BUGS as STATE
-from tests.schedules.bugs import BUGS as MOUNT
-from tests.simulation.bugs import BUGS as REPLICATION
-from tests.simulation.whole.bugs import NAMES as CLUSTER
-from tests.tokens.bugs import BUGS as TOKENS
-
-LAYERS: dict[str, Collection[str]] = {
-    "state": STATE,
-    "tokens": TOKENS,
-    "replication": REPLICATION,
-    "mount": MOUNT,
-    "cluster": CLUSTER,
-    "campaign": CAMPAIGN,
-}
-"""The lists of planted bugs. Some tests plant others."""
 
 Bug = tuple[str, str]
 """Its layer and its name."""
+
+
+def listed_bugs() -> set[Bug]:
+    """Return the bugs of all lists. Some tests plant others.
+
+    Call it after pytest, which warns if `nokv` was imported before it could rewrite assertions.
+    """
+    from tests.linearizability.test_workloads import BUGS as CAMPAIGN
+    from tests.machine.bugs import BUGS as STATE
+    from tests.schedules.bugs import BUGS as MOUNT
+    from tests.simulation.bugs import BUGS as REPLICATION
+    from tests.simulation.whole.bugs import NAMES as CLUSTER
+    from tests.tokens.bugs import BUGS as TOKENS
+
+    layers = {
+        "state": STATE,
+        "tokens": TOKENS,
+        "replication": REPLICATION,
+        "mount": MOUNT,
+        "cluster": CLUSTER,
+        "campaign": CAMPAIGN,
+    }
+    return {(layer, name) for layer, names in layers.items() for name in names}
 
 
 class Listing:
@@ -69,8 +75,7 @@ def main() -> int:
         print(output.getvalue())
     if code not in {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}:
         return 1
-    every = {(layer, name) for layer, names in LAYERS.items() for name in names}
-    every |= {*listing.found, *listing.passed, *listing.skipped}
+    every = listed_bugs() | {*listing.found, *listing.passed, *listing.skipped}
     for bug in sorted(every):
         took_s, test = listing.found.get(bug, (0.0, listing.skipped.get(bug, "NO TEST")))
         result = f"PASSES: {listing.passed[bug]}" if bug in listing.passed else test
