@@ -94,10 +94,14 @@ if "mount" in sys.orig_argv and any("mount-2" in one for one in sys.orig_argv):
     from nokv_fuse.live.filesystem import LiveFilesystem
     from nokv_fuse.writeback.filesystem import WriteBackFilesystem
 
-    async def fail(*_, **__):
+    def fail_at_once(*_, **__):
         raise OSError(errno.{kind}, "planted")
 
+    async def fail(*_, **__):
+        fail_at_once()
+
     LiveFilesystem.{call} = WriteBackFilesystem.{call} = fail
+    LiveFilesystem.{call}_at_once = WriteBackFilesystem.{call}_at_once = fail_at_once
 """
 CALLS = {
     "locks": "open read write fsync flush lock unlock",
