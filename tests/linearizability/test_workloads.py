@@ -334,11 +334,11 @@ def test_a_bug_in_a_node_is_found(bug: str, steps: int, shown: str, tmp_path: Pa
 SHARE_TOO_LATE = """
 from nokv.client.pieces import write
 
-def join_too_late(send, ranges, made, join=write.join_ranges):
-    *reused, own = ranges
-    return join(send, [*(one._replace(offset=one.offset + 1) for one in reused), own], made)
+def choose_too_late(indexes, keys, choose=write._choose):
+    ranges, places = choose(indexes, keys)
+    return [one._replace(offset=one.offset + 1) for one in ranges], places
 
-write.join_ranges = join_too_late
+write._choose = choose_too_late
 """
 
 
