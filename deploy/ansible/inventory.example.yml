@@ -1,7 +1,7 @@
 # Copy this file and edit it. docs/guides/operations/ansible.md lists further variables.
 all:
   vars:
-    nokv_wheel: nokv-0.6.0.dev0-py3-none-any.whl
+    nokv_wheel: nokv-0.6.0-py3-none-any.whl
     nokv_store: s3://bucket/prefix
     nokv_environment: # Encrypt the values with `ansible-vault encrypt_string`.
       AWS_ACCESS_KEY_ID: replace-me

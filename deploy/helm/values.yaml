@@ -1,5 +1,5 @@
 # An image of deploy/Dockerfile, in a registry that your cluster can reach.
-image: nokv:0.6.0.dev0
+image: nokv:0.6.0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 

@@ -15,7 +15,7 @@ from nokv.testing.programs import program
 ROOT = Path(__file__).parents[2]
 NAME = "nokv-test"
 """Of the namespace, the StorageClass and, with `.csi`, the driver."""
-IMAGE = os.environ.get("NOKV_TEST_IMAGE", "nokv:0.6.0.dev0")
+IMAGE = os.environ.get("NOKV_TEST_IMAGE", "nokv:0.6.0")
 BUSYBOX = "busybox:1.37"
 WAIT_S = 300
 LIMIT = f"--timeout={WAIT_S}s"

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-RELEASED_FORMATS: Final = (1, 12, 18, 22, 25, 30)
+RELEASED_FORMATS: Final = (1, 12, 18, 22, 25, 30, 34)
 """Formats of released builds. Every later build supports them unchanged."""
 
 STATE_FORMAT: Final = 34

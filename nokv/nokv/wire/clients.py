@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from nokv.types.values import Lenient, Strict
 
-VERSION: Final = "0.6.0.dev0"
+VERSION: Final = "0.6.0"
 """As in pyproject.toml. Reading the package's metadata would slow down each command's start."""
 
 VERSION_MARK: Final = " nokv/"
