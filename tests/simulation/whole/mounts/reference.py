@@ -67,8 +67,8 @@ class State(NamedTuple):
     places: dict[Place, Cells]
     """Each file, each name, and each directory, which has no cells."""
     directories: frozenset[Key]
-    wholes: frozenset[Key] = frozenset()
-    """The files whose contents a publish or a copy has made at once."""
+    wholes: dict[Key, int]
+    """The generations of the files whose contents a publish or a copy has made at once."""
 
 
 @dataclass(eq=False)
@@ -108,7 +108,7 @@ class Reference:
     def __init__(self, loop: Loop, store: Store) -> None:
         self.top: Key = (0, 0)
         """The directory whose tree it keeps."""
-        self.states = [State(0.0, 0, None, {}, frozenset())]
+        self.states = [State(0.0, 0, None, {}, frozenset(), {})]
         self.clients: dict[Process, Client] = {}
         self.sessions: dict[tuple[int, int], KnownSession] = {}
         """By shard and number."""
@@ -339,13 +339,17 @@ class Reference:
                     directories.append(key)
                 else:
                     places[key] = self._cells_of(inodes[key])
-        if places != self.states[-1].places:
-            wholes = frozenset(one for one in places if one in inodes and _is_whole(inodes[one]))
-            state = State(self._loop.now_s, model.version, client, places, frozenset(directories))
-            self.states.append(state._replace(wholes=wholes))
+        files = (one for one in places if one in inodes and _is_whole(inodes[one]))
+        wholes, last = {one: inodes[one].generation for one in files}, self.states[-1]
+        # A replacement with equal bytes also ends the changes that its earlier readers see.
+        if places != last.places or not wholes.items() <= last.wholes.items():
+            now_s, version = self._loop.now_s, model.version
+            self.states.append(
+                State(now_s, version, client, places, frozenset(directories), wholes)
+            )
             if log.isEnabledFor(logging.DEBUG):
                 _log_changes(self.states[-2].places, places)
-            while self.on_change:
+            while self.on_change and places != last.places:
                 self.on_change.pop()(client)
 
     def _cells_of(self, inode: Inode) -> Cells:

@@ -250,8 +250,9 @@ async def _observe(client: Client, argument: Argument) -> object:
     match argument:
         case "read", path, node:
             if node:
-                with suppress(errors.InvalidArgument):  # It is no member.
-                    fs = fs.reading_from(node).within(NODE_S)
+                with suppress(errors.InvalidArgument):  # It is no member of the file's shard.
+                    there = fs.reading_from(node).within(NODE_S)
+                    return calls.value_of(await there.read_bytes(absolute(path)))
             return calls.value_of(await fs.read_bytes(absolute(path)))
         case "open", path, pause_s:
             async with fs.open(absolute(path)) as file:

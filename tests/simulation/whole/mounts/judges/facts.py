@@ -74,8 +74,8 @@ class Facts:
             track.times_s.append(after.time_s)
             track.values.append(new)
             track.known_s.append(known_s)
-            if place in after.wholes:
-                track.wholes_s.append(after.time_s)
+        if place in after.wholes and after.wholes[place] != before.wholes.get(place):
+            self.tracks[place].wholes_s.append(after.time_s)
 
     def _answered_s(self, state: State) -> float:
         """Return when the call that took a directory's name has returned, or its leases ended."""
