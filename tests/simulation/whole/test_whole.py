@@ -54,6 +54,12 @@ def test_a_workload_keeps_its_promises(workload: str) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
+@pytest.mark.long
+def test_a_read_from_a_node_that_lacks_the_shard_is_no_violation() -> None:
+    run = simulate("--workload", "model", "--start", 700119)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
 @pytest.mark.more
 def test_a_node_that_starts_with_an_undecodable_row_is_repaired() -> None:
     run = simulate("--workload", "damage", "--start", 176)
