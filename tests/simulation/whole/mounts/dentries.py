@@ -44,6 +44,8 @@ class Thread:
     """Each directory and name that any attempt has looked for."""
     changing_s: float = 0.0
     """When it sent the request that changes something; 0: it did not."""
+    turn: int = 0
+    """Orders the changes that began at the same time."""
     pinned: list[Inode] = field(default_factory=list)
 
 

@@ -58,6 +58,7 @@ class Kernel:
         self._rng = rng
         self.mappings = Mappings(dentries.connection, rng)
         self._owners = count(1 << 32)
+        self._turns = count()
         self._ahead_pages = rng.choice((0, 2, 32))
         self._listing_bytes = rng.choice((400, 4096))
         self._renaming = asyncio.Lock()
@@ -66,8 +67,11 @@ class Kernel:
     async def _change(
         self, thread: Thread, opcode: Opcode, inode: Inode, *fields: int | bytes
     ) -> bytes:
-        thread.changing_s = asyncio.get_running_loop().time()
+        self._begin_change(thread)
         return await self._ask(opcode, inode.node, thread.pid, *fields)
+
+    def _begin_change(self, thread: Thread) -> None:
+        thread.changing_s, thread.turn = asyncio.get_running_loop().time(), next(self._turns)
 
     # ------------------------------------------------------------ names
 
@@ -339,7 +343,7 @@ class Kernel:
         await inode.unlocked(index.__eq__)
         if index not in inode.pages:
             await self._fill(thread, file, index, offset + len(data))
-        thread.changing_s = asyncio.get_running_loop().time()
+        self._begin_change(thread)
         inode.patch_pages(offset, data)
         self.mappings.changed(file, index)
 

@@ -122,7 +122,7 @@ class Program:
         self._record.looks.append(Look(call, place, since_s, start, cells, node, self._now_s()))
 
     def _change(self, call: Call, place: object, **what: object) -> Change:
-        change = Change(call, place, self._thread.changing_s, **what)
+        change = Change(call, place, self._thread.changing_s, self._thread.turn, **what)
         self._record.changes.append(change)
         return change
 

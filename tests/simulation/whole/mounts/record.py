@@ -88,6 +88,8 @@ class Change:
     place: Place
     begun_s: float
     """When the kernel sent the request."""
+    turn: int
+    """Orders the changes of a machine that began at the same time."""
     node: int = 0
     """The kernel's inode. A file that was replaced as a whole has two."""
     start: int | None = 0
@@ -108,6 +110,10 @@ class Change:
 
     def __post_init__(self) -> None:
         self.appends = self.start is None
+
+    @property
+    def order(self) -> tuple[float, int]:
+        return self.begun_s, self.turn
 
     @property
     def end(self) -> int:

@@ -63,10 +63,10 @@ class _Judge:
         self._facts = facts
         self._own: defaultdict[tuple[Client, Place], list[Change]] = defaultdict(list)
         """The changes of each mount and place, in the order of their requests."""
-        for one in sorted(facts.record.changes, key=lambda one: one.begun_s):
+        for one in sorted(facts.record.changes, key=lambda one: one.order):
             self._own[one.call.client, one.place].append(one)
-        self._shown: dict[tuple[Client, Place, int], float] = {}
-        """When the last change of a mount began that a cell has shown."""
+        self._shown: dict[tuple[Client, Place, int], tuple[float, int]] = {}
+        """The order of the last change of a mount that a cell has shown."""
         self._first_s: dict[Change, float] = {}
         """When a command has first done something that only this change explains."""
         self._written: dict[object, tuple[float, Client | None]] = {}
@@ -113,8 +113,8 @@ class _Judge:
             was, now = _at(old, index), _at(new, index)
             if was == now:
                 continue
-            last_s = self._shown.get((client, place, index), 0.0)
-            unused = [one for one in own if one.begun_s > last_s]
+            last = self._shown.get((client, place, index), (0.0, inf))
+            unused = [one for one in own if one.order > last]
             cuts = [one for one in unused if self._may_cut(one, index, was)]
             if now is None or now == HOLE:
                 found = cuts[:1] if was is not None else []
@@ -127,7 +127,7 @@ class _Judge:
             if not is_right:
                 return f"changed {_where(place, index)} from {show(was)} to {show(now)}, unasked."
             for one in found:
-                shown[client, place, index] = one.begun_s
+                shown[client, place, index] = one.order
                 self._first_s.setdefault(one, now_s)
         self._shown |= shown
         return ""
@@ -172,7 +172,7 @@ class _Judge:
         """Return when a cell has first shown a change, or a later one of its mount."""
         track, found_s = self._facts.tracks[change.place], inf
         for one in self._own[change.call.client, change.place]:
-            if one.begun_s >= change.begun_s and (gives := self._gives(one, index)):
+            if one.order >= change.order and (gives := self._gives(one, index)):
                 gives = gives | {HOLE} if None in gives else gives
                 # An open with O_TRUNC may have found the file empty at its lookup.
                 is_truncation = one.cut is not None and not is_name(one.place)
@@ -187,9 +187,7 @@ class _Judge:
     def _stored_s(self, change: Change) -> float:
         """Return when all of a change was stored, or had become needless."""
         place = change.place
-        later = [
-            one for one in self._own[change.call.client, place] if one.begun_s > change.begun_s
-        ]
+        later = [one for one in self._own[change.call.client, place] if one.order > change.order]
         cut_s = min((one.begun_s for one in later if one.cut is not None), default=inf)
         if change.start is None:
             # Write-back appends in its own memory, so later writes may cover all of it.
