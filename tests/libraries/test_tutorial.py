@@ -18,9 +18,11 @@ def test_a_killed_job_resumes_on_three_ranks():
 
 
 @pytest.mark.fuse
-def test_the_tutorials_work_one_after_the_other_in_one_shell():
+def test_the_readme_and_the_tutorials_work_one_after_the_other_in_one_shell():
     index = (ROOT / "docs/README.md").read_text(encoding="utf-8").partition("\n## Tutorials")[2]
     pages = re.findall(r"(?m)^- \[.*\]\((tutorials/.*)\)", index)
     assert len(pages) == len(list(ROOT.glob("docs/tutorials/*.md")))
-    text = "".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in pages)
+    paths = [ROOT / "README.md", *(ROOT / "docs" / page for page in pages)]
+    text = "```console\n$ nokv up --require-token\n```\n"  # The README has it in a plain block.
+    text += "".join(path.read_text(encoding="utf-8") for path in paths)
     compare(text, run_alone(text, 0))

@@ -149,7 +149,8 @@ class AdminAuth:
             return TokenRefused(message, hint="print the new one on a node: nokv token admin")
         message = "the admin secret or token is wrong: mistyped, or of another cluster"
         hint = (
-            "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
+            "correct or unset NOKV_TOKEN and NOKV_TOKEN_FILE; without them, name the settings of"
+            " a node of this cluster: --config /etc/nokv/node.toml,"
             " or DIR/node-1/node.toml after nokv up --dir DIR; to reach the cluster of"
             " --config instead, unset NOKV_CLUSTER"
         )
