@@ -84,8 +84,9 @@ def test_a_cut_body_publishes_nothing_and_is_counted(site, bucket):
         url = site.boto(gateway).generate_presigned_url(
             "put_object", {"Bucket": bucket, "Key": "a"}
         )
+        headers = f"Host: 127.0.0.1:{gateway.port}\r\nContent-Length: 9999999"
         with socket.create_connection(("127.0.0.1", gateway.port)) as client:
-            client.sendall(f"PUT {url} HTTP/1.1\r\nContent-Length: 9999999\r\n\r\n".encode() + PART)
+            client.sendall(f"PUT {url} HTTP/1.1\r\n{headers}\r\n\r\n".encode() + PART)
         while '{code="IncompleteBody"} 1' not in requests.get(f"{health}/metrics").text:
             pass
         assert all(requests.get(f"{health}/{page}").ok for page in ("healthz", "readyz"))
@@ -95,13 +96,13 @@ def test_a_cut_body_publishes_nothing_and_is_counted(site, bucket):
     assert len(gateway.log.read_text().splitlines()) == 1
 
 
-@pytest.mark.parametrize("more", [b"a", b"a\r\nA: ", b"a\r\n\r\nGET / HTTP/1.1\r\nA: "])
+@pytest.mark.parametrize("more", [b"a", b"a\r\nA: ", b"a\r\n\r\nGET / HTTP/1.1\r\nHost: "])
 def test_endless_headers_and_requests_end_their_connection(site, more):
     with (
         socket.create_connection(("127.0.0.1", site.plain.port)) as client,
         pytest.raises(ConnectionError),
     ):
-        client.sendall(b"GET / HTTP/1.1\r\nA: " + more * (50_000_000 // len(more)))
+        client.sendall(b"GET / HTTP/1.1\r\nHost: " + more * (50_000_000 // len(more)))
     assert requests.get(site.plain.endpoint).status_code == 403
 
 
