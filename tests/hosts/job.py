@@ -3,6 +3,7 @@
 The ledger lists the acknowledged files for `sha256sum --check`. The job fails at any error.
 """
 
+import fcntl
 import hashlib
 import os
 import signal
@@ -28,6 +29,7 @@ def save(kind: str) -> None:
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 assert mount.is_mount(), "the job has started before its mount"
 with (mount / "log").open("ab", buffering=0) as log:  # It remains open during reloads.
+    fcntl.flock(log, fcntl.LOCK_EX)  # If the lock is lost, a write fails.
     while not signal.sigtimedwait([signal.SIGTERM], 0.5):
         save("step")
         log.write(b".")

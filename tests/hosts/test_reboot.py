@@ -1,5 +1,6 @@
 """Jobs keep their checkpoints through an upgrade, reboots, a power cut and a new admin secret."""
 
+import json
 import time
 
 import pytest
@@ -30,6 +31,18 @@ def upgrade(network, playbook, wheel):
     window = f"[{int(time.monotonic() - begun_s)}s:1s]"
     assert services.query(network, f"min_over_time(sum(nokv_shard_ready){window}) >= 2")
     assert services.query(network, f"min_over_time(sum(up){window}) >= 2")
+
+
+def check_locks_and_checkpoints(network):
+    """Ask a node, because a mount could answer from its own memory."""
+    first = network.nodes[0]
+    for name in MOUNTS:
+        listed = first.run(f"{WITH_KEYS} nokv locks /{name}/log --json").splitlines()
+        assert [json.loads(line)["state"] for line in listed] == ["holds"], name
+        ledger = network.compute.run(f"cat {name}.ledger").replace(" /mnt/", " ")
+        first.run(f"{WITH_KEYS} nokv get -r --force /{name} {name}")
+        first.write("ledger", ledger + "\n")
+        first.run("sha256sum --check --strict --quiet ledger")
 
 
 def cut_power(network):
@@ -68,6 +81,7 @@ def test_jobs_survive_an_upgrade_reboots_and_a_power_cut(network, wheel):
 
     upgrade(network, playbook, wheel)
     wait_for_checkpoints(compute, MOUNTS)
+    check_locks_and_checkpoints(network)
 
     for machine in network.machines:
         machine.shut_down()
