@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 BASE = "python:3.15-slim"
 STORE = "chrislusf/seaweedfs:4.18"
 DEBIAN = "bookworm"
-PACKAGES = "wget"
+PACKAGES = "ca-certificates,wget"
 
 pytestmark = [
     pytest.mark.images,
