@@ -15,6 +15,7 @@ from nokv.errors import (
 )
 from nokv.objects.azure.settings import account_of
 from nokv.objects.stores.azure import AzureStore
+from nokv.objects.stores.s3 import S3Store
 from nokv.settings.variables import AZURE_VARIABLES
 
 
@@ -70,6 +71,15 @@ def test_answers_become_typed_errors(method, status, code, kind):
         with pytest.raises(ObjectStoreError) as raised:
             asyncio.run(call("a", b"") if method == "create" else call("a"))
     assert type(raised.value) is kind
+
+
+@pytest.mark.parametrize("kind", [AzureStore, S3Store])
+def test_a_machine_without_ca_certificates_is_named(kind, monkeypatch, tmp_path):
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    with s3_mock() as mock, pytest.raises(ObjectStoreDenied) as raised:
+        asyncio.run(kind("box", endpoint=f"{mock.url}/lab1").put("a", b""))
+    assert "ca-certificates" in raised.value.hint
 
 
 def test_a_throttled_part_of_a_batch_is_worth_a_retry():

@@ -35,6 +35,16 @@ REQUEST_TIMEOUT = timedelta(hours=1)
 """Overrides obstore's 30 s, which are too short on a slow line. `retry` limits each request."""
 
 
+def unusable_settings(service: str, error: Exception, hint: str) -> ObjectStoreDenied:
+    """Return the error for a client that obstore has refused to make."""
+    if "No CA certificates" in str(error):  # obstore needs them even for http://
+        message = f"the client for {service} needs CA certificates, and this machine has none"
+        hint = "install the package ca-certificates, or correct SSL_CERT_FILE and SSL_CERT_DIR"
+        return ObjectStoreDenied(message, hint=hint)
+    reason = str(error).partition("\n")[0]
+    return ObjectStoreDenied(f"the settings for {service} are invalid: {reason}", hint=hint)
+
+
 class S3Client:
     """The base of the classes that use a bucket.
 
@@ -210,10 +220,8 @@ class S3Client:
                 retry_config={"max_retries": 0},
             )
         except Exception as error:
-            reason = str(error).partition("\n")[0]
-            message = f"the settings for S3 are invalid: {reason}"
             hint = "check the AWS_ variables, such as AWS_CA_BUNDLE, and ~/.aws/config"
-            raise ObjectStoreDenied(message, hint=hint) from error
+            raise unusable_settings("S3", error, hint) from error
         return client
 
     def _url(self, use: Use) -> str:  # noqa: ARG002 - for subclasses

@@ -41,7 +41,7 @@ from nokv.objects.layout import PROBES_PREFIX
 from nokv.objects.s3.errors import Refused, answer_in, parse_answer
 from nokv.objects.s3.fork_safety import import_obstore
 from nokv.objects.s3.interpreter_lock import LockSharing
-from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT
+from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, REQUEST_TIMEOUT, unusable_settings
 from nokv.objects.stores.memory import exact_range
 from nokv.objects.stores.paging import Listings, info_of
 from nokv.objects.stores.single_deletions import delete_each
@@ -298,6 +298,4 @@ class AzureStore:
                 retry_config={"max_retries": 0},
             )
         except Exception as error:
-            reason = str(error).partition("\n")[0]
-            message = f"the settings for Azure are invalid: {reason}"
-            raise ObjectStoreDenied(message, hint=CREDENTIALS_HINT) from error
+            raise unusable_settings("Azure", error, CREDENTIALS_HINT) from error
