@@ -107,7 +107,7 @@ def test_a_client_forgets_a_lock(network):
 
     def locks():
         rows = [json.loads(line) for line in first.run("nokv locks /runs --json").splitlines()]
-        return {one["state"]: one for one in rows}
+        return {one["state"]: one for one in rows if one["path"] != "/runs/log"}  # The job has it.
 
     for remedy in ("kill", "evict"):
         path = f"{remedy}.lock"
