@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.mutations.guard import Guard, mutated
-from tests.mutations.guards import GUARDS
+from tests.mutations.guards import GUARDS, ROOT, missing
 
-ROOT = Path(__file__).parents[2]
 LIMIT_S = 240
 """One run of tests; a mutant that never ends is one that was noticed."""
 
@@ -74,21 +73,6 @@ def try_guard(guard: Guard, folder: Path) -> Verdict:
         return run_tests(list(guard.tests), folder)
     finally:
         shutil.rmtree(copy)
-
-
-def missing(names: list[str]) -> list[str]:
-    """Return the guards that cannot be switched off: their text or one of their tests is gone."""
-    lost = []
-    for name in names:
-        guard = GUARDS[name]
-        try:
-            for path, changed in mutated(ROOT / guard.package, guard).items():
-                compile(changed, path, "exec")
-        except (OSError, SyntaxError, ValueError) as error:
-            lost.append(f"{name}: {error}")
-        files = [ROOT / test.partition("::")[0] for test in guard.tests]
-        lost += [f"{name}: there is no {file}" for file in files if not file.exists()]
-    return lost
 
 
 def main() -> int:

@@ -282,15 +282,13 @@ DURABILITY = {
         FIGURE2,
         LOG,
     ),
-    "sync: own copy counted before it": Guard(
+    "sync: own copy counted before it": off(
         "group.py",
-        (
-            (
-                "self._apply(min(commit_index, log.synced_index))",
-                "self._apply(commit_index)",
-            ),
-        ),
-        (DIRECTED, RANDOM, LOG),
+        "else min(commit_index, self._log.synced_index)",
+        "else commit_index",
+        DIRECTED,
+        RANDOM,
+        LOG,
     ),
     "log: segment named before its header": off(
         "storage/log.py",

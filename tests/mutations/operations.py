@@ -276,8 +276,8 @@ CHANGES = {
     ),
     "transfer: entries go on meanwhile": off(
         "group.py",
-        "if self._transfer.target is None:\n                self._leadership",
-        "if True:\n                self._leadership",
+        "if self._transfer.target is None and not self._is_closed:",
+        "if not self._is_closed:",
         THESIS,
     ),
     "transfer: anybody may request a campaign": off(
