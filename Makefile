@@ -150,7 +150,8 @@ proof: venv
 test-jobs: $(VENV)/libraries/.installed
 	@sh deploy/system-packages.sh nginx >/dev/null
 	@for name in aws duckdb; do $(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
-	@$(<D)/bin/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
+	@$(<D)/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder \
+		--target test-jobs --durations 10 tests/jobs $(ARGS)
 
 ## make test-long    the slow tests and further seeds that `make test` leaves out
 .PHONY: test-long
