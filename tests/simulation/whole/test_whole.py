@@ -73,6 +73,7 @@ def test_clusters_keep_every_promise(start: int) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("workload", ["mounts", "registers", "tokens", "model", "merges"])
 def test_a_seed_is_the_same_run_in_every_process(workload: str) -> None:
