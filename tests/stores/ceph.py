@@ -5,6 +5,7 @@ conda-forge has no Ceph. Debian's packages are unpacked beside the other program
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import uuid
@@ -63,13 +64,19 @@ rgw_frontends = beast endpoint=127.0.0.1:{port}
 
 
 def install() -> None:
-    """Unpack Ceph once.
+    """Unpack Ceph once, even if several workers of pytest need it at the same time.
 
     Raises:
         ProgramUnavailable: this is no Debian with Ceph in its package lists.
     """
-    if (ROOT / "complete").exists():
-        return
+    FOLDER.mkdir(exist_ok=True)
+    with open(FOLDER / "ceph.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (ROOT / "complete").exists():
+            _unpack()
+
+
+def _unpack() -> None:
     packages = ROOT / "packages"
     packages.mkdir(parents=True, exist_ok=True)
     script = f"""
