@@ -49,6 +49,7 @@ from nokv_replication.frames import (
     encode_entry,
 )
 from nokv_replication.images.messages import (
+    ImageAck,
     ImageBody,
     ImageChunk,
     ImageFrame,
@@ -471,9 +472,11 @@ class TestImages:
         assert (refusal.reason, "checksum" in refusal.message) == (ImageRefusal.DAMAGED, True)
 
     def test_a_missing_piece_ends_it(self) -> None:
-        piece = msgspec.msgpack.encode([1, Applied(99, 1), 0, b""])
-        chunk = ImageChunk(77, 10, crc32c.crc32c(piece), piece)
-        _, refusal = self.answers(chunk, term=2)
+        piece = msgspec.msgpack.encode([1, Applied(99, 1), 0, b"", 0])
+        crc = crc32c.crc32c(piece)
+        _, in_order = self.answers(ImageChunk(77, 0, crc, piece), term=2)
+        assert in_order == ImageAck(77, len(piece))
+        _, refusal = self.answers(ImageChunk(77, 10, crc, piece), term=2)
         assert isinstance(refusal, ImageRefuse)
         assert refusal.reason == ImageRefusal.DAMAGED
 
