@@ -106,6 +106,7 @@ def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
     run_shell(re.sub(r"/(agents|datasets)\b", r"/models/\1", operated))
 
 
+@pytest.mark.more
 def test_the_example_of_a_draft(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs/guides/training.md").read_text(encoding="utf-8")
     run_python(text.replace("/team/", "/drafted/"), nokv_cluster)

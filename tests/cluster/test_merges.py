@@ -61,6 +61,7 @@ def test_on_a_second_shard(cluster: LocalCluster) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("delay", range(1, 7))
 def test_a_killed_process_leaves_the_target_old_or_merged(

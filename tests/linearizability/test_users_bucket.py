@@ -86,6 +86,7 @@ def test_the_next_run_removes_the_objects_of_a_killed_one(bucket, tmp_path, monk
     assert bucket.objects() == bucket.before
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "wrong", ["bucket", *(pytest.param(one, marks=pytest.mark.long) for one in WRONG)]
 )

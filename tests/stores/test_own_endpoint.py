@@ -14,6 +14,7 @@ from nokv.errors import ForeignVolume
 pytestmark = [pytest.mark.cluster, pytest.mark.s3]
 
 
+@pytest.mark.more
 def test_the_endpoint_must_lead_to_the_volume_and_the_sandbox_blocks_it(s3, monkeypatch):
     def connect(endpoint):
         monkeypatch.setenv("NOKV_BUCKET_ENDPOINT", endpoint)

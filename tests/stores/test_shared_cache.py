@@ -157,6 +157,7 @@ def leaks(site):
     return found
 
 
+@pytest.mark.more
 def test_clients_fetch_each_object_once_and_tokens_get_only_their_bytes(site):
     cache = site.serve()
     assert leaks(site) == []
@@ -174,6 +175,7 @@ def cut_files(site):
         site.files[name] = data[:-1]
 
 
+@pytest.mark.more
 def test_a_cache_verifies_what_a_token_cannot(site):
     cut_files(site)
     cache, token = site.serve(), site.token()

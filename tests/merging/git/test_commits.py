@@ -27,6 +27,7 @@ DELTAS = "for n in 1 2 3; do seq ${n}000 > n; git add n; git commit -qm first; d
 CLASH = "git checkout -qb x; commit a x; git checkout -q main; commit a y; git merge x || true"
 
 
+@pytest.mark.more
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("base", "theirs", "ours"),

@@ -41,6 +41,7 @@ def files(project, found):
     return set(project.ours(f"git ls-tree -r --name-only {found.ref}").split())
 
 
+@pytest.mark.more
 def test_git_merges_commits_and_uncommitted_work(project):
     base = "commit .gitignore .env; echo mine | tee .env note c"
     name = begin(project, "commit a agent; echo 1 | tee .env new; rm b", base)

@@ -100,6 +100,7 @@ def test_a_few_examples_agree_with_a_tree_in_memory(s3: S3Server) -> None:
     assert all(SEEN[outcome] for outcome in wanted), SEEN
 
 
+@pytest.mark.more
 def test_a_few_examples_with_the_gateway_and_fsspec(s3: S3Server) -> None:
     SEEN.clear()
     run(s3, 11, examples=2)

@@ -57,6 +57,7 @@ def without_renewals(requests):
     return [{kind: n for kind, n in one.items() if kind != "Renew"} for one in requests]
 
 
+@pytest.mark.more
 def test_a_prepared_rank_saves_with_one_command(counts):
     assert without_renewals(counts["first save"]) == [{"Publish": 1}, {}]
     assert without_renewals(counts["second save"]) == [{"Atomic": 1}, {"BodyMap": 1}]

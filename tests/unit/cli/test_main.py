@@ -393,6 +393,7 @@ def test_the_store_of_another_volume_is_refused_at_once(tmp_path: Path) -> None:
     assert main([*init, f"local:{tmp_path}/new"]) == 0
 
 
+@pytest.mark.more
 def test_the_doctor_of_a_stopped_node_leaves_the_default_cluster_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

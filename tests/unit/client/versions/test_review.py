@@ -81,6 +81,7 @@ def contents(folder):
     }
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("examples", [10, pytest.param(600, marks=pytest.mark.long)])
 def test_git_apply_turns_the_old_files_into_the_new_ones(examples):
     async def main(folder, early, late):
