@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -59,6 +61,8 @@ class Machine:
         except BaseException:
             self.disk.close()
             raise
+        self.lock_failure = f"{where['data_dir']}: {os.strerror(errno.EIO)}"
+        """The node logs this if the disk fails while it locks its directory."""
         self.session = 0
         self.seq = 0
         self.acknowledged: dict[int, int] = {}
@@ -173,7 +177,9 @@ def test_what_was_acknowledged_survives_any_cut(
             # newest segment back, in 64 pieces.
             machine.disk.cut_at(len(machine.disk.events()) + rng.randrange(1, 70))
             machine.cluster.start_node(1)
-            assert machine.cluster.wait_exit(1) == EXIT_FATAL, f"cut {number}"
+            code = machine.cluster.wait_exit(1)
+            has_no_lock = machine.lock_failure in machine.cluster.folder.log_tail(1)
+            assert code == (1 if has_no_lock else EXIT_FATAL), f"cut {number}"
             machine.disk.cut(rng.getrandbits(32))
         machine.cluster.restart(1)
         assert asyncio.run(machine.missing()) == [], f"cut {number}"
@@ -215,3 +221,15 @@ def test_a_failed_sync_of_the_log_stops_the_node_and_answers_nobody(
     machine.cluster.restart(1)
     assert asyncio.run(machine.missing()) == []
     assert set(machine.acknowledged) == {1, 2}
+
+
+@pytest.mark.more
+def test_a_disk_that_fails_at_the_start_is_named(new_machine: Callable[..., Machine]) -> None:
+    machine = new_machine(NO_COMMITS)
+    machine.cluster.kill(1)
+    machine.disk.cut(None)
+    machine.disk.cut_at(len(machine.disk.events()) + 1)
+    machine.cluster.start_node(1)
+    assert machine.cluster.wait_exit(1) == 1
+    assert machine.lock_failure in machine.cluster.folder.log_tail(1)
+    machine.disk.cut(None)

@@ -221,7 +221,8 @@ def lock(data_dir: Path, wait_s: float = 0.0) -> int:
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         sync_directory(data_dir)
     except OSError as error:
-        os.close(fd)
+        with suppress(OSError):  # Some filesystems report the failed write once more.
+            os.close(fd)
         _failed(data_dir, error)
     return fd
 
