@@ -37,12 +37,13 @@ def run(shard: Files, programs: Programs, count: int, *, odd: bool = True) -> No
         shard.check()
         if odd:
             read_any(shard, programs)
-        revive(shard, programs)
+        revive(shard, programs, commands)
 
 
-def revive(shard: Files, programs: Programs) -> None:
-    """Open another session where the program has ended the shard's own."""
-    if shard.session not in dict(shard.machine.live_sessions()):
+def revive(shard: Files, programs: Programs, commands: list[Command]) -> None:
+    """Open another session if the commands have ended the shard's own, or spent its numbers."""
+    is_spent = any(one.session == shard.session and one.acked > shard.seq for one in commands)
+    if is_spent or shard.session not in dict(shard.machine.live_sessions()):
         shard.seq, programs.uploads = 0, 1
         shard.session = shard.open(b"again" + shard.machine.version.to_bytes(11, "big"))
         shard.upload(2000)

@@ -136,7 +136,7 @@ def test_the_bounds_of_a_step() -> None:
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.seeds(5)
+@pytest.mark.seeds(5, 13)
 def test_replicas_agree_over_two_stores(seed: int, tmp_path: Path) -> None:
     """The same program twice in memory, and once in LMDB reopened in the middle."""
     memory, again = Files(MemoryKV()), Files(MemoryKV())
