@@ -221,14 +221,19 @@ def listing(shard: Shard, at_version: int = 0, limit: int = 4096) -> dict[bytes,
     return found
 
 
-def _more(shard: Shard, address: At, attr: Attr, at_version: int) -> tuple[object, ...]:
+def xattrs(shard: Shard, address: At, at_version: int) -> tuple[tuple[bytes, bytes], ...]:
     names = shard.read(ListXattr(address, at_version))
     assert isinstance(names, NamesReply)
-    more: list[object] = []
+    found = []
     for name in names.names:
         value = shard.read(GetXattr(address, name, at_version))
         assert isinstance(value, BytesReply)
-        more.append((name, value.data))
+        found.append((name, value.data))
+    return tuple(found)
+
+
+def _more(shard: Shard, address: At, attr: Attr, at_version: int) -> tuple[object, ...]:
+    more: list[object] = [*xattrs(shard, address, at_version)]
     if attr.mode >> 12 == 0o12:
         target = shard.read(ReadLink(address, at_version))
         assert isinstance(target, BytesReply)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.unit.state.namespace_programs import _more, entries
+from tests.unit.state.namespace_programs import entries, xattrs
 from tests.unit.state.shard import Shard
 
 from nokv.state.context import DIRECTORY, S_IFMT
@@ -32,7 +32,7 @@ class Item(NamedTuple):
 
     path: bytes
     attr: Attr
-    more: tuple[object, ...]
+    xattrs: tuple[object, ...]
     graft: bool
 
 
@@ -44,7 +44,7 @@ class Tree:
         assert isinstance(reply, AttrReply)
         self.root = reply.attr
         view = self.root.view
-        self.root_more = _more(shard, At(view, self.root.inode), self.root, version)
+        self.root_xattrs = xattrs(shard, At(view, self.root.inode), version)
         self.items: dict[Slot, Item] = {}
         self.slots: dict[int, set[Slot]] = {}
         """Of the view's own inodes."""
@@ -55,9 +55,9 @@ class Tree:
             for name, attr in entries(shard, At(view, directory), version, 4096):
                 there = path + b"/" + name if path else name
                 graft = attr.view != view
-                more = _more(shard, At(attr.view, attr.inode), attr, version)
+                own = xattrs(shard, At(attr.view, attr.inode), version)
                 slot = directory, name
-                self.items[slot] = Item(there, attr, more, graft)
+                self.items[slot] = Item(there, attr, own, graft)
                 if graft:
                     continue
                 self.slots.setdefault(attr.inode, set()).add(slot)
@@ -95,7 +95,7 @@ def naive(shard: Shard, left: tuple[At, int], right: tuple[At, int]) -> list[Row
     """Return the rows that `asked` must return too."""
     one, two = Tree(shard, *left), Tree(shard, *right)
     rows = []
-    what = _what(one.root, two.root, one.root_more, two.root_more)
+    what = _what(one.root, two.root, one.root_xattrs, two.root_xattrs)
     if what:
         rows.append(Row(b"", DiffKind.MODIFIED, b"", what, _seen(one.root), _seen(two.root)))
     for slot, item in one.items.items():
@@ -110,7 +110,7 @@ def naive(shard: Shard, left: tuple[At, int], right: tuple[At, int]) -> list[Row
             before, after = _seen(item.attr), _seen(other.attr)
             if item.attr.mode >> 12 != other.attr.mode >> 12:
                 rows.append(Row(other.path, DiffKind.TYPE, item.path, Changed.DATA, before, after))
-            elif what := _what(item.attr, other.attr, item.more, other.more):
+            elif what := _what(item.attr, other.attr, item.xattrs, other.xattrs):
                 rows.append(Row(other.path, DiffKind.MODIFIED, b"", what, before, after))
         else:
             rows.append(Row(item.path, DiffKind.DELETED, b"", 0, _seen(item.attr), None))
@@ -137,7 +137,7 @@ def _replaced(one: Tree, two: Tree, left: Item, right: Item) -> bool:
 
 
 def _moved(shard: Shard, left: Item, right: Item, version: int, to_version: int) -> list[Row]:
-    what = 0 if left.graft else _what(left.attr, right.attr, left.more, right.more)
+    what = 0 if left.graft else _what(left.attr, right.attr, left.xattrs, right.xattrs)
     before, after = _seen(left.attr), _seen(right.attr)
     rows = [
         Row(right.path, DiffKind.RENAMED, left.path, what, before, after),
@@ -149,7 +149,7 @@ def _moved(shard: Shard, left: Item, right: Item, version: int, to_version: int)
 def _kept(shard: Shard, left: Item, right: Item, version: int, to_version: int) -> list[Row]:
     if left.graft or right.graft:
         return _below(shard, left, right, version, to_version)
-    what = _what(left.attr, right.attr, left.more, right.more)
+    what = _what(left.attr, right.attr, left.xattrs, right.xattrs)
     if not what:
         return []
     before, after = _seen(left.attr), _seen(right.attr)
@@ -181,7 +181,7 @@ def _join(path: bytes, below: bytes) -> bytes:
     return path + b"/" + below if below else path
 
 
-def _what(left: Attr, right: Attr, left_more: object, right_more: object) -> int:
+def _what(left: Attr, right: Attr, left_xattrs: object, right_xattrs: object) -> int:
     directory = left.mode & S_IFMT == DIRECTORY
     kept = (left.inode, left.generation) == (right.inode, right.generation)
     equal = kept or not left.size or left.sha256 == right.sha256 != b""
@@ -194,7 +194,7 @@ def _what(left: Attr, right: Attr, left_more: object, right_more: object) -> int
         right.flags,
     ) or (kept and not data and not directory and left.mtime_ns != right.mtime_ns):
         what |= Changed.ATTRIBUTES
-    return what | (Changed.XATTRS if left_more != right_more else 0)
+    return what | (Changed.XATTRS if left_xattrs != right_xattrs else 0)
 
 
 def _seen(attr: Attr) -> tuple[int, ...]:

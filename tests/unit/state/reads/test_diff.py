@@ -41,7 +41,7 @@ STEPS = 300
 
 
 @pytest.mark.long(keep=2)
-@pytest.mark.seeds(6)
+@pytest.mark.seeds(6, 16)
 def test_a_diff_says_what_two_trees_say(seed: int) -> None:
     shard = Shard()
     program = Program(shard, seed)

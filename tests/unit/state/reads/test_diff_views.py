@@ -130,7 +130,9 @@ class Program:
 def test_a_diff_says_what_two_trees_say(seed: int) -> None:
     program = Program(seed)
     compared = 0
-    for number in range(STEPS):
+    for number in range(3 * STEPS):
+        if number >= STEPS and compared > 10:  # a few programs need more steps for that
+            break
         program.step()
         if number % 8:
             continue
