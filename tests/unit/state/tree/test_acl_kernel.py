@@ -302,10 +302,13 @@ def test_lists_do_what_the_kernel_does(kernel: Kernel, seed: int) -> None:
         do = "mkdir" if path[-1] in "de" else "create"
         both.kernel.do(caller, do, path, 0o777, 0)
         both.shard.do(both.command(do, path, 0o777, 0), caller)
-    for _ in range(STEPS):
+    outcomes = {0, errno.EACCES, errno.EPERM}
+    for number in range(5 * STEPS):
+        if number >= STEPS and outcomes <= both.codes:  # a few programs need more steps for that
+            break
         both.step()
         both.compare()
-    assert {0, errno.EACCES, errno.EPERM} <= both.codes
+    assert outcomes <= both.codes
 
 
 @pytest.mark.parametrize("state_format", [18, STATE_FORMAT])
