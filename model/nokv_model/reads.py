@@ -257,7 +257,7 @@ def _of_forest(state: State, resolver: Resolver, read: r.Read) -> r.ReadValue:
         case GetWork():
             return runs.get_work(state, resolver.caller, read)
         case GetQuota():
-            directory = resolver.parent(read.at)
+            directory = Resolver(state.forest, resolver.caller).parent(read.at)
             return QuotaReply(*resolver.forest.usage(directory), *directory.quota)
         case _:
             message = f"the model does not answer {type(read).__name__}"
@@ -418,11 +418,11 @@ def _generations(state: State, caller: Caller, read: r.GetGenerations) -> r.Gene
     if not 1 <= len(read.files) <= GENERATIONS_MAX:
         message = "no files, or too many"
         raise InvalidArgument(message)
-    generations = []
+    generations, resolver = [], resolver_for(state, caller, state.forest, r.PRESENT)
     for at in read.files:
         try:
             access.check_at(at)
-            generations.append(Resolver(state.forest, caller).resolve(at).generation)
+            generations.append(resolver.resolve(at).generation)
         except NokvError:
             generations.append(0)
     return r.GenerationsReply(tuple(generations))

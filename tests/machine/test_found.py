@@ -15,13 +15,13 @@ from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceed
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
-from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
+from nokv.types.copies import Copy, CopyMode, CopyRange, GetQuota, SetQuota
 from nokv.types.delegations import Delegate
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.inline import MoveClosed
 from nokv.types.locks import SetLock
-from nokv.types.reads import BodyMap, GetAttr
+from nokv.types.reads import BodyMap, GetAttr, GetGenerations
 from nokv.types.results import Made, Result
 from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
@@ -324,11 +324,19 @@ def test_the_history_of_a_copy_of_an_unchanged_clone(shard: Shard, name: bytes) 
     shard.world.read(Caller(), History(at(name, b"f")))
 
 
-def test_history_and_diff_do_not_reach_the_trash(shard: Shard) -> None:
+def test_generations_reach_the_trash(shard: Shard) -> None:
+    shard.do(c.Create(At(), b"f", 0o666), c.SetAttr(at(b"f"), size=1))
+    generation = shard.world.ask(GetAttr(at(b"f"))).attr.generation
+    request = GetGenerations((At(0, 0, (b"%016x" % shard.do(Trash(At(), b"f")).version,)),))
+    assert not shard.world.read(Caller(), request)
+    assert shard.world.ask(request).generations == (generation,) != (0,)
+
+
+def test_history_diff_and_quota_do_not_reach_the_trash(shard: Shard) -> None:
     shard.do(c.Mkdir(At(), b"a", 0o777))
     entry = At(0, 0, (b"%016x" % shard.do(Trash(At(), b"a")).version,))
     assert not shard.world.read(Caller(), GetAttr(entry))
-    for request in (History(entry), Diff(entry, entry)):
+    for request in (History(entry), Diff(entry, entry), GetQuota(entry)):
         assert shard.world.read(Caller(), request) == Stale.code
 
 
