@@ -11,7 +11,14 @@ from tests.machine.rules import VOLUME, NamespaceMachine
 from tests.machine.world import ROOT, World, internal
 from tests.unit.state.files import stored
 
-from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceeded, Stale
+from nokv.errors import (
+    NameTooLong,
+    NotPermitted,
+    PermissionDenied,
+    QuotaExceeded,
+    ResultTooLarge,
+    Stale,
+)
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
@@ -23,6 +30,7 @@ from nokv.types.inline import MoveClosed
 from nokv.types.locks import SetLock
 from nokv.types.reads import BodyMap, GetAttr, GetGenerations
 from nokv.types.results import Made, Result
+from nokv.types.s3 import Prune, Removal
 from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import At, Caller, ChunkMap, Extent, InodeFlag
@@ -322,6 +330,12 @@ def test_the_history_of_a_copy_of_an_unchanged_clone(shard: Shard, name: bytes) 
     else:
         shard.do(Clone(at(b"c"), At(), b"d"))
     shard.world.read(Caller(), History(at(name, b"f")))
+
+
+def test_the_marks_of_s3_count_among_the_names_of_attributes(shard: Shard) -> None:
+    with small_limits():
+        shard.do(c.Mkdir(At(), b"a", 0o777), c.SetXattr(at(b"a"), b"user.a", b"1"))
+        assert shard.send(Prune(at(b"a"), Removal.NEVER)).code == ResultTooLarge.code
 
 
 def test_generations_reach_the_trash(shard: Shard) -> None:

@@ -195,9 +195,7 @@ def _change_list(step: Step, op: SetXattr | RemoveXattr) -> Done:
             inode.mode = inode.mode & ~0o777 | acls.mode_bits(made)
             if not access.is_root(step.caller) and not access.in_group(step.caller, inode.gid):
                 inode.mode &= ~SETGID
-    if _names_bytes(inode) > XATTR_LIST_BYTES_MAX:
-        message = "the names of all attributes are over the limit"
-        raise ResultTooLarge(message)
+    check_names(inode)
     step.touch(inode)
     step.event_of(EventKind.XATTR, inode)
     return Done()
@@ -209,8 +207,11 @@ def list_names(inode: Inode) -> list[bytes]:
     return [name for name, acl in both if acl is not None]
 
 
-def _names_bytes(inode: Inode) -> int:
-    return sum(len(name) + 1 for name in (*inode.xattrs, *list_names(inode)))
+def check_names(inode: Inode) -> None:
+    """Raise ResultTooLarge if the names of the inode's attributes exceed their limit."""
+    if sum(len(name) + 1 for name in (*inode.xattrs, *list_names(inode))) > XATTR_LIST_BYTES_MAX:
+        message = "the names of all attributes are over the limit"
+        raise ResultTooLarge(message)
 
 
 def set_xattr(step: Step, op: SetXattr) -> Done:
@@ -226,9 +227,7 @@ def set_xattr(step: Step, op: SetXattr) -> Done:
         message = "no such attribute"
         raise NoAttribute(message)
     inode.xattrs[op.name] = op.value
-    if _names_bytes(inode) > XATTR_LIST_BYTES_MAX:
-        message = "the names of all attributes are over the limit"
-        raise ResultTooLarge(message)
+    check_names(inode)
     step.touch(inode)
     step.event_of(EventKind.XATTR, inode)
     return Done()

@@ -25,6 +25,7 @@ from nokv_model.core.body import Content, cut, merge, window
 from nokv_model.core.snapshot_access import resolver_for
 from nokv_model.core.step import Step
 from nokv_model.core.tree import Inode
+from nokv_model.ops.attributes import check_names
 
 
 def copy(step: Step, op: Copy) -> Published:
@@ -96,6 +97,7 @@ def _label(step: Step, source: Inode, inode: Inode) -> None:
         inode.etag = source.etag
         if PROPERTIES in source.xattrs:
             inode.xattrs[PROPERTIES] = source.xattrs[PROPERTIES]
+            check_names(inode)
         else:
             inode.xattrs.pop(PROPERTIES, None)
 

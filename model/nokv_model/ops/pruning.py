@@ -9,6 +9,7 @@ from nokv.types.s3 import HIDDEN, IMPLICIT, MARKS, PROPERTIES, Prune, Removal, f
 from nokv_model.core import access, acls
 from nokv_model.core.step import Step
 from nokv_model.core.tree import ROOT, Inode
+from nokv_model.ops.attributes import check_names
 from nokv_model.ops.schedules import has_schedule
 
 
@@ -36,6 +37,7 @@ def prune(step: Step, op: Prune) -> Done:
             access.require(step.caller, inode, access.W)
             access.require_flags_clear(inode, access.FROZEN)
         inode.xattrs = xattrs
+        check_names(inode)
         step.touch(inode)
         step.event_of(EventKind.XATTR, inode)
     return Done()
