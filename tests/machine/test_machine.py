@@ -137,7 +137,7 @@ def test_merges(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(1, 19)
 def test_merges_with_delegations(seed: int) -> None:
     """Merges wait for the holders of read and write delegations."""
     run(delegating(MergeMachine), _examples(seed, MERGE_EXAMPLES))
@@ -198,7 +198,7 @@ def test_registry_covers_every_area() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(1, 16)
 def test_schedules(seed: int) -> None:
     """Both sides agree on the snapshots that schedules take and delete."""
     run(focused("schedules"), _examples(seed, 6))

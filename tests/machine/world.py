@@ -420,10 +420,8 @@ class World:
         """Remove what is open: a source that no path reached, and the base of an unknown clone."""
         logs = [inode.log for inode in self.model.state.forest.inodes.values()]
         sources = {one.version: one.source for log in logs for one in log}
-        # A view inside a clone is as old as that, but has no record of its own.
-        known = {(one.version, one.path) for log in logs for one in log}
-        copy = record.first, sources.get(record.version)
-        if record.kind == RecordKind.ACCEPT and copy not in known:
+        with_base = {one.version for log in logs for one in log if one.base}
+        if record.kind == RecordKind.ACCEPT and record.version not in with_base:
             record = msgspec.structs.replace(record, base=0)
         if not sources.get(record.version, b"").startswith(b"..."):
             return record

@@ -115,7 +115,8 @@ def _seen(state: State, one: Schedule, directory: Inode) -> Schedule:
     path = seen_at = state.forest.path(directory)
     if state.forest.shard:
         old, new = (b"/".join([b"", *p.split(b"/")[2:]]) for p in (one.seen_at, seen_at))
-        path = one.path.removesuffix(old) + new if one.path.endswith(old) else one.path
+        is_known = one.seen_at.startswith(b"/") and one.path.endswith(old)
+        path = one.path.removesuffix(old) + new if is_known else one.path
     if path.startswith(b"/") and len(path) <= PATH_BYTES_MAX:
         one = replace(one, path=path)
     first, seen_at = directory.first or directory.number, seen_at[:PATH_BYTES_MAX]

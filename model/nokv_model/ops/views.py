@@ -439,7 +439,8 @@ def _described(step: Step, op: Accept) -> dict[str, Any]:
         return {}
     origin = origin_of(step.state, snapshot.root)
     first = (origin or step.state.views[snapshot.root[0]]).created
-    return {"first": first, **source_fields(step, snapshot, origin)}
+    recorded = origin if snapshot.root[0] in step.state.origins else None  # else the base is open
+    return {"first": first, **source_fields(step, snapshot, recorded)}
 
 
 def source_fields(step: Step, source: Snapshot, origin: Origin | None) -> dict[str, Any]:
