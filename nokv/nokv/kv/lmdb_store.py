@@ -51,6 +51,7 @@ _DAMAGE = (
     lmdb.CursorFullError,
     lmdb.PageFullError,
     lmdb.BadTxnError,  # LMDB reports a bad root page only at the next call
+    lmdb.BadDbiError,  # no handle is ever closed, so the record of its tree has changed
 )
 """LMDB's errors for a damaged file."""
 
@@ -74,6 +75,7 @@ _EMPTY_SUFFIX = ".empty"
 
 _DATA_FILE = "data.mdb"
 _REFUSED = "the store failed or was closed; only a new process may open it again"
+_MISLED = "a scan has found a record outside its range"
 _STORE_DB = b"store"
 _FORMAT_ROW = b"format"
 _OPENS_ROW = b"opens"
@@ -106,7 +108,7 @@ def disk_free_bytes(path: Path) -> int:
     return stat.f_bavail * stat.f_frsize
 
 
-def store_failed(what: str, error: Exception, path: Path | None = None) -> NoReturn:
+def store_failed(what: str, error: BaseException, path: Path | None = None) -> NoReturn:
     """Convert an error of LMDB or the system to `StoreFailed` and raise it.
 
     `path` is a directory on the store's disk. It is used to recognise a full disk, because LMDB
@@ -213,12 +215,18 @@ def put_seal(txn: lmdb.Transaction[Any], trees: Trees, total: int, *, is_known: 
 def _scan(
     cursor: lmdb.Cursor[Any], start: bytes, end: bytes, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records in [start, end) of the cursor's B-tree, ascending or descending."""
+    """Yield the records in [start, end) of the cursor's B-tree, ascending or descending.
+
+    A damaged branch page can lead to records before the range. A caller that continues after its
+    last key would then never finish, so that raises StoreDamaged.
+    """
     if not reverse:
         if cursor.set_range(start):
             for item in cursor.iternext():
                 if item[0] >= end:
                     return
+                if item[0] < start:
+                    raise StoreDamaged(_MISLED)
                 yield item
         return
     # If no key is >= `end`, set_range fails and the last key comes first.
@@ -226,6 +234,8 @@ def _scan(
         for item in cursor.iterprev():
             if item[0] < start:
                 return
+            if item[0] >= end:
+                raise StoreDamaged(_MISLED)
             yield item
 
 
@@ -399,9 +409,17 @@ class LmdbKV:
                 f"{self._path}: store format {found.hex()}, this release has {FORMAT}"
             )
 
-    def _fail(self, what: str, error: Exception) -> NoReturn:
+    def _fail(self, what: str, error: BaseException) -> NoReturn:
         self._failed = True
         store_failed(what, error, self._path)
+
+    def _fail_writing(self, what: str, error: lmdb.Error, keys: list[bytes]) -> NoReturn:
+        """Fail like `_fail`, but count a bad size as damage if none of the given keys has one."""
+        is_bad_size = isinstance(error, lmdb.BadValsizeError)
+        if is_bad_size and all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
+            self._failed = True
+            raise StoreDamaged(f"{what}: {error}") from error
+        self._fail(what, error)
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         """Return the value of `key` in the open transaction, or None."""
@@ -453,7 +471,9 @@ class LmdbKV:
                 replaced.append((key, cursor.value()))
                 cursor.delete()
         except lmdb.Error as error:
-            self._fail("write", error)
+            self._fail_writing("write", error, [*(key for key, _ in puts), *deletes])
+        except SystemError as error:  # py-lmdb 3.1 raises it if `delete` cannot read the next row
+            self._fail("write", error.__cause__ or error)
         self._total += weight_of(family) * (family_digest(puts) - family_digest(replaced))
 
     @property
@@ -481,7 +501,7 @@ class LmdbKV:
             self._txn.commit()
             self._begin()
         except lmdb.Error as error:
-            self._fail("commit", error)
+            self._fail_writing("commit", error, [])
 
     @property
     def dirty_bytes(self) -> int:

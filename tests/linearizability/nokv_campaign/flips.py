@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import random
 import struct
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +21,6 @@ _HEADER: Final = struct.Struct("=QHHHH")
 _NODE: Final = struct.Struct("=HHHH")
 _BRANCH, _OVERFLOWS, _TREE = 1, 1, 2
 _PAGE_BYTES_AT, _FREE_ROOT_AT, _MAIN_ROOT_AT, _TXN_AT, _ROOT_AT = 40, 80, 128, 144, 40
-_NO_PAGE: Final = 2**64 - 1
 _FAMILIES: Final = {family_name(family): family.name.lower() for family in Family}
 
 
@@ -65,22 +65,31 @@ def flip(data: Path, offset: int, bit: int) -> None:
 
 
 def spans(file: bytes, *, with_free: bool = True) -> list[Span]:
-    """Return the used bytes of the last commit, also in the free list. Its trees must be intact."""
+    """Return the used bytes of the last commit, also in the free list.
+
+    An earlier bit may have passed the scan, so unreadable pages and nodes are left out.
+    """
     (page_bytes,) = struct.unpack_from("=I", file, _PAGE_BYTES_AT)
     meta = max((0, page_bytes), key=lambda at: _number(file, at + _TXN_AT))
+    seen = set[int]()
 
     def walk(tree: str, page: int) -> Iterator[Span]:
-        if page == _NO_PAGE:
+        start, end = page * page_bytes, (page + 1) * page_bytes
+        if page in seen or end > len(file):  # An empty tree has the highest number.
             return
-        start = page * page_bytes
+        seen.add(page)
         _, _, flags, lower, _ = _HEADER.unpack_from(file, start)
+        lower &= ~1  # LMDB ignores this bit.
         kind = "branch" if flags & _BRANCH else "leaf"
         yield Span(kind, tree, "header", start, _HEADER.size)
         yield Span(kind, tree, "offsets", start + _HEADER.size, lower - _HEADER.size)
         for (offset,) in struct.iter_unpack("=H", file[start + _HEADER.size : start + lower]):
+            if start + offset + _NODE.size > end:
+                continue
             low, high, node_flags, key_bytes = _NODE.unpack_from(file, start + offset)
             key_at, size = start + offset + _NODE.size, low | high << 16
-            value_at = key_at + key_bytes
+            if (value_at := key_at + key_bytes) > end:
+                continue
             yield Span(kind, tree, "node", start + offset, _NODE.size)
             yield Span(kind, tree, "key", key_at, key_bytes)
             if kind == "branch":
@@ -98,9 +107,8 @@ def spans(file: bytes, *, with_free: bool = True) -> list[Span]:
 
     roots = {"main": _MAIN_ROOT_AT} | ({"free": _FREE_ROOT_AT} if with_free else {})
     every = (span for tree, at in roots.items() for span in walk(tree, _number(file, meta + at)))
-    return [span for span in every if span.size]
+    return [span for span in every if 0 < span.size <= len(file) - span.start]
 
 
 def _number(file: bytes, at: int) -> int:
-    number: int = struct.unpack_from("=Q", file, at)[0]
-    return number
+    return int.from_bytes(file[at : at + 8], sys.byteorder)
