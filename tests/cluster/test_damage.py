@@ -11,13 +11,16 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 from tests import waiting
 
 from nokv import connect_sync
 from nokv.errors import Internal
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.local.cluster import LocalCluster
+from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.records import body_of, decode_inode, encode
 
 pytestmark = [
     pytest.mark.cluster,
@@ -62,6 +65,17 @@ def add_row(state):
         kv.commit()
 
 
+def make_own_parent(state, ino):
+    """Change only the byte of a directory's parent."""
+    with closing(LmdbKV(state)) as kv:
+        row = kv.get(Family.INODE, keys.inode(0, ino))
+    data = (state / "data.mdb").read_bytes()
+    inode = decode_inode(body_of(row))
+    changed = row.replace(encode(inode), encode(replace(inode, parent=ino)))
+    assert changed != row
+    (state / "data.mdb").write_bytes(data.replace(row, changed))
+
+
 def damage(cluster, change, *nodes, environ=None):
     for node in nodes:
         assert cluster.stop(node) == 0
@@ -102,6 +116,19 @@ def test_a_changed_bit_is_repaired_and_a_second_one_waits_for_the_operator(clust
     assert nokv(cluster, "member", "trust", node).returncode == 1
     assert nokv(cluster, "member", "trust", leader).returncode == 0
     check_repaired(cluster, node, repaired_ns)
+
+
+@pytest.mark.more
+def test_a_leader_that_walks_a_cycle_for_ever_is_repaired(cluster):
+    node = cluster.followers()[0]
+    with connect_sync(cluster.addresses) as fs:
+        change = partial(make_own_parent, ino=fs.stat("/data").inode)
+    damage(cluster, change, node, environ={"NOKV_NODE_DAMAGE_SCAN_PAUSE_MS": "0"})
+    cluster.wait_ready()
+    assert nokv(cluster, "member", "transfer", node).returncode == 0
+    assert nokv(cluster, "gc", "status").returncode == 0  # It walks up from each file.
+    check_repaired(cluster, node)
+    assert "iter_ancestors" in cluster.folder.log_path(node).read_text()
 
 
 @pytest.mark.more

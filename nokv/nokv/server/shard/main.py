@@ -28,6 +28,7 @@ from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.failures import find_cause
 from nokv.server.shard.http_pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
+from nokv.server.shard.stuck_loop import ending_if_stuck
 from nokv.state.machine import Incompatible
 from nokv.wire.address import cannot_listen
 from nokv_replication import Fatal
@@ -41,6 +42,11 @@ def _allow_files() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # macOS refuses an unlimited number
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+async def _run(spec: ProcessSpec) -> int:
+    with ending_if_stuck(spec.config, spec.shard):
+        return await _serve(spec)
 
 
 async def _serve(spec: ProcessSpec) -> int:
@@ -143,7 +149,7 @@ def main() -> int:
     if not spec.shard:
         logging.getLogger().addHandler(last_failure.Recorder(data_dir))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        code = runner.run(_serve(spec))
+        code = runner.run(_run(spec))
     if not (code or spec.shard):
         last_failure.forget(data_dir)
     return code
