@@ -64,8 +64,11 @@ from nokv_fuse.settings import Settings
 USER = 1000
 STOP_S = 120.0
 """After the faults, all routines must end within this time, and so must each later phase."""
-COLLECT_S = 300.0
-"""The bucket must have lost its garbage by then. With small limits, failed backups end slowly."""
+COLLECT_S = {2: 900.0, 512: 300.0}
+"""For each `reap_limit`, the time in which the bucket must lose its garbage.
+
+The end of each failed backup examines all pins. With two in each step, 57 backups have taken 370 s.
+"""
 LOOK_S = 0.25
 SHOWN = 3
 """Violations of each judge."""
@@ -112,9 +115,11 @@ class Scene:
             crowd.PATIENCE_MS = {2: 2000}
         simulate_system(loop, random.Random(rng.getrandbits(64)))
         delay_reads(random.Random(rng.getrandbits(64)))
+        grace_ms = rng.choice((500, 2000))
+        self._reap_limit = rng.choice(list(COLLECT_S))
         settings = SETTINGS | {
-            "worker.grace_ms": str(rng.choice((500, 2000))),
-            "sessions.reap_limit": str(rng.choice((2, 512))),
+            "worker.grace_ms": str(grace_ms),
+            "sessions.reap_limit": str(self._reap_limit),
         }
         self._cluster = cluster = Cluster(
             *(folder / "cluster", loop, rng, settings),
@@ -421,7 +426,7 @@ class Scene:
         for name in await admin.listdir(CLONES):
             await admin.remove_tree(f"{CLONES}/{name}")
         await admin.close()
-        end_s = self._loop.now_s + COLLECT_S
+        end_s = self._loop.now_s + COLLECT_S[self._reap_limit]
         while self._loop.now_s < end_s:
             names = (one for one in self._cluster.store.names if one.startswith(BLOCKS_PREFIX))
             garbage = {parse_name(one)[1:] for one in names} - self._reference.named_objects()
