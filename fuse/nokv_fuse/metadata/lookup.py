@@ -350,10 +350,11 @@ class Lookups:
 
         The read that checks its name also gets its first entries. Raises as `open`.
         """
+        is_retry = self.is_retrying(who.pid)  # the next line may wait for longer than RETRY_S
         await self._check_moves(who.pid, node)
         listing = Listing(self._requests, node)
         asked, commands = self._cache.ask(node, time.monotonic_ns()), self._requests.commands
-        names = [] if self.is_retrying(who.pid) else self._names(node)
+        names = [] if is_retry else self._names(node)
         self.call_ended(who.pid)
         if not names:
             return listing, not who.uid
@@ -386,14 +387,13 @@ class Lookups:
 
     async def read_link(self, who: Who, caller: Caller, node: Node) -> bytes:
         """Return the target of a symbolic link. Raises as `open`."""
+        left_s = self._retries.get(who.pid, 0.0) - time.monotonic()
         await self._check_moves(who.pid, node)
-        now_s = time.monotonic()
-        retry_s = self._retries.get(who.pid, 0.0)
-        if now_s < retry_s:  # an OPEN may follow, which must succeed too
-            self._retries[who.pid] = min(retry_s, now_s + OPEN_S)
+        if is_retry := left_s > 0:  # an OPEN may follow, which must succeed too
+            remember(self._retries, who.pid, time.monotonic() + min(left_s, OPEN_S))
         if node.target is not None and not node.links:
             return node.target
-        names = [] if now_s < retry_s else self._names(node)
+        names = [] if is_retry else self._names(node)
         reading = self._requests.read(ReadLink(node.at), BytesReply, caller)
         checks = (self._check(who.pid, node, at) for at in names)
         target, *elsewhere = await asyncio.gather(reading, *checks, return_exceptions=True)
